@@ -26,7 +26,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Print a usage error and exit."""
-        sys.exit(_say(ConfigError(message, "meshd --help"), 2))
+        sys.exit(_print_error(ConfigError(message, "meshd --help"), 2))
 
     def _print_message(self, message: str, _file: Any = None) -> None:  # used by --help and --version
         _write(message, sys.stdout)
@@ -58,7 +58,7 @@ def main(argv: list[str] | None = None) -> int:
             from meshd.kubewatch import program
 
             program.main(options.kubernetes_watcher)
-        settings = config.parse(files.read_operators(Path(options.config)), options.config)
+        settings = config.parse(files.read_config_text(Path(options.config)), options.config)
         if options.check:
             _check_keys(Path(settings.gossip.keyring))
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
@@ -81,11 +81,11 @@ def main(argv: list[str] | None = None) -> int:
         if daemon.main(settings, Path(options.config)):
             return EXIT_LEFT
     except ConfigError as error:
-        return _say(error, 2)
+        return _print_error(error, 2)
     except Expelled as error:
-        return _say(error, EXIT_LEFT)
+        return _print_error(error, EXIT_LEFT)
     except MeshdError as error:
-        return _say(error, 1)
+        return _print_error(error, 1)
     return 0
 
 
@@ -95,11 +95,11 @@ def _check_keys(keyring: Path) -> None:
     from meshd.wire.keys import parse_keyring
 
     if os.path.lexists(keyring):
-        parse_keyring(files.read_operators(keyring), str(keyring))
+        parse_keyring(files.read_config_text(keyring), str(keyring))
     founding.read(keyring)
 
 
-def _say(error: MeshdError, code: int) -> int:
+def _print_error(error: MeshdError, code: int) -> int:
     lines = [f"error: {error.what}", *([f"hint: {error.hint}"] if error.hint else [])]
     # Escape control characters, because the error may quote any text from the operator's file.
     text = "".join(f"{escaped(line)}\n" for line in lines)
@@ -124,7 +124,7 @@ def _write(text: str, stream: TextIO | None) -> None:
         if stream is sys.stdout:
             gone = isinstance(error, BrokenPipeError)
             what = f"standard output cannot be written: {error.strerror}"
-            sys.exit(EXIT_READER_GONE if gone else _say(MeshdError(what), 1))
+            sys.exit(EXIT_READER_GONE if gone else _print_error(MeshdError(what), 1))
 
 
 if __name__ == "__main__":

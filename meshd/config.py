@@ -256,13 +256,13 @@ def parse(text: str, source: str) -> Settings:
     said = toml.read(text, source)
     for key, words in CHOICES.items():
         table, _, name = key.partition(".")
-        _spell(said.get(table), name, words)
+        _normalise_choice(said.get(table), name, words)
     try:
         settings = msgspec.convert(said, Settings)
         _check_values(settings)
     except msgspec.ValidationError as error:
         hint = next((hint for form, hint in FORMS.items() if re.search(form, str(error))), "")
-        raise ConfigError(_explain(source, str(error)), hint) from None
+        raise ConfigError(_describe_error(source, str(error)), hint) from None
     except ConfigError as error:
         raise ConfigError(f"{source}: {error.what}", error.hint) from None
     return settings
@@ -276,7 +276,7 @@ FORMS = {
 """Maps a regular expression for msgspec's "wrong type" error to a hint on how to write the setting."""
 
 
-def _spell(table: object, name: str, words: Sequence[str]) -> None:
+def _normalise_choice(table: object, name: str, words: Sequence[str]) -> None:
     """Normalise the setting ``name`` of a TOML table to one of ``words``: "Warn" becomes "warning"."""
     value = table.get(name) if isinstance(table, dict) else None
     if isinstance(table, dict) and isinstance(value, str):
@@ -284,7 +284,7 @@ def _spell(table: object, name: str, words: Sequence[str]) -> None:
         table[name] = word if word in words else value
 
 
-def _explain(source: str, message: str) -> str:
+def _describe_error(source: str, message: str) -> str:
     """Turn msgspec's "... - at `$.gossip.port`" into "file: gossip.port: ..."."""
     what, _, where = message.partition(" - at `$")
     key = where.rstrip("`").lstrip(".")

@@ -40,7 +40,7 @@ from meshd.networks.ensure import ensure_bridge
 from meshd.policy import handover, ledger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Job
-from meshd.runtime.notify import notify, notify_surely
+from meshd.runtime.notify import notify, notify_reliably
 from meshd.runtime.watchdog import Watchdog, period_of
 from meshd.storage import identity
 
@@ -124,14 +124,16 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.peers.streams.serve)
         await _unless_disk_fails(features.hosts.own_record.publish, facts)
-        await _unless_disk_fails(invitations.bind_earlier, cluster.writer, cluster.node)
+        await _unless_disk_fails(invitations.bind_old_tokens, cluster.writer, cluster.node)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _unless_disk_fails(adopt.at_start, features.endpoints.ctx)
         await _unless_disk_fails(ledger.at_start, cluster, features.policy.enforcer, features.policy.ledger)
         await ensure_bridge(cluster)
         await _unless_disk_fails(detach.release_other_boots, cluster, features.addresses.former_addresses)
         features.kubernetes.enforcer.at_start()
-        await lan.sweep(cluster, features.endpoints.adoption)  # delete devices left by interrupted attaches
+        await lan.delete_unused_vlans(
+            cluster, features.endpoints.adoption
+        )  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
         api = await server.open_api(daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"))
@@ -162,7 +164,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             config=str(cluster.source),
             endpoints=len(cluster.attachments),
         )
-        await notify_surely("READY=1", status_line(cluster, features.hosts.mtu_watch))
+        await notify_reliably("READY=1", status_line(cluster, features.hosts.mtu_watch))
         resolver = features.dns.resolver
         # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
         nursery.start_soon(resolver.run, dns)
@@ -192,11 +194,11 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
 
 async def _gossip(cluster: Cluster) -> None:
     """Run the gossip loop. Its timer also measures event loop lag and checks the clocks."""
-    clocks = rollback.Watch(cluster, rollback.Clocks())
+    clocks = rollback.ClockJumpWatch(cluster, rollback.Clocks())
 
     def woken(late: float) -> None:
         cluster.lag.note(cluster.clock.now(), late)
-        clocks.look()
+        clocks.check()
 
     await cluster.gossip.run(woken, WOKEN_S)
 

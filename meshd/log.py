@@ -28,7 +28,7 @@ class _Output:
         self.level = logging.INFO
         self.render: Processor = structlog.processors.JSONRenderer()
         self.journal: socket.socket | None = None
-        self._said: dict[str, float] = {}  # when each log line with ``seldom=True`` was last written
+        self._last_logged: dict[str, float] = {}  # when each log line with ``seldom=True`` was last written
 
     def use(self, settings: LogSettings) -> None:
         """Apply the level and format in ``settings``."""
@@ -58,10 +58,10 @@ class _Output:
         """
         if line.pop("seldom", False):
             now, text = time.monotonic(), repr(line)
-            self._said = {said: at for said, at in self._said.items() if now - at < SELDOM_S}
-            if text in self._said:
+            self._last_logged = {said: at for said, at in self._last_logged.items() if now - at < SELDOM_S}
+            if text in self._last_logged:
                 raise structlog.DropEvent
-            self._said[text] = now
+            self._last_logged[text] = now
         return line
 
     def write(self, logger: WrappedLogger, method: str, line: EventDict) -> ProcessorReturnValue:

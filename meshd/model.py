@@ -225,7 +225,7 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     # The destinations of the host's routes. Automatically chosen subnets avoid them.
     routes: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     draining: bool = False  # the host accepts no new endpoints
-    card: Short = ""  # name of the interface that has the host's address
+    nic: Short = ""  # name of the interface that has the host's address
     # The MAC of the host's underlay interface or of the NIC beneath it, or b"" if unknown. It lets meshd
     # recognise a machine that was reinstalled.
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)] = b""

@@ -85,12 +85,12 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     """
     state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
-    left = BootCopy.left_in(run_dir)
+    left = BootCopy.find_in(run_dir)
     restored = restore.Restored() if left is None else restore.restore(state_dir, left, keyring, boot_id())
     ring, told = load_ring(keyring, state_dir), founding.read(keyring)
     who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
-    with files.refusals(state_dir / "journal"):
+    with files.as_state_errors(state_dir / "journal"):
         entries = journal.load()
     if restored.problem and not who.new:
         journal.restored, journal.was_empty = restored
@@ -99,7 +99,7 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     forgotten = store.get(Kind.FORGOTTEN, who.host)
     if forgotten is not None and isinstance(forgotten.body, Forgotten):
         raise Expelled(
-            f"{leave.told(forgotten.body)}; nothing was started",
+            f"{leave.removal_message(forgotten.body)}; nothing was started",
             f"to rejoin as a new host: move {state_dir} away, then start meshd; "
             "if the cluster's key has changed since: meshctl join TOKEN",
         )
@@ -117,8 +117,8 @@ async def find_place(
     me, store = host.who.host, host.store
     seeds = Seeds(settings.gossip.seeds)
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
-        await seeds.look(FIRST_S)  # this host's address is chosen by how it reaches the seeds
-    want = ownaddress.wanted(store, me, settings.gossip.bind, seeds.addresses)
+        await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
+    want = ownaddress.address_criteria(store, me, settings.gossip.bind, seeds.addresses)
     mark = names.cluster_mark(cluster_id(host.who.secret))
     underlay = ownaddress.at_start(namespace, want, ownaddress.own_facts(store, me), mark)
     bound = Address(underlay.address, settings.gossip.port)
@@ -134,7 +134,7 @@ async def replace_cloned_identity(
     """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
     published = ownaddress.published(settings, place.bound)
     there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
-    if there is None or not await duplicate_id.answers(place.udp, host.who.host, host.ring, there):
+    if there is None or not await duplicate_id.duplicate_answers(place.udp, host.who.host, host.ring, there):
         return host
     log.warning("this disk is a clone of a running host's disk: moving its state aside", at=str(there))
     host.journal.close()
@@ -165,7 +165,7 @@ def connect(
 ) -> Daemon:
     """Build the cluster object and the features, without starting them."""
     who, writer = host.who, DiskWriter(host.journal)
-    writer.keep_reserve()
+    writer.reserve_space()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, clock=Clock(),
         events=EventBus(time.time), entropy=os.urandom, boot_id=boot_id(),
@@ -175,7 +175,7 @@ def connect(
         connect=partial(_drivers, host, place, watch, watchdog),
     )  # fmt: skip
     daemon = assemble(cluster, place.seeds)
-    daemon.features.hosts.offload.devices = namespace.offload(place.underlay.cards)
+    daemon.features.hosts.offload.devices = namespace.offload(place.underlay.nics)
     return daemon
 
 
@@ -210,7 +210,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         seeds=place.seeds.addresses,
     )  # fmt: skip
     if (token := admission_checks.read_token(Path(settings.gossip.keyring))) is not None:
-        node.ring_talk.offer(*token, now)
+        node.key_exchange.rejoin_with_token(*token, now)
     gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
     streams = Streams(
@@ -247,7 +247,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
     # run_dir. That copy is gone after a reboot. Without the copy, or after data loss, a restore cannot be
     # ruled out.
     if not journal.had_copy or journal.lost:
-        cluster.node.freshness.doubt(now)
+        cluster.node.freshness.require_comparison(now)
     if not journal.found and not cluster.node.established:
         cluster.node.freshness.start_empty(now)
     if journal.lost:
@@ -281,7 +281,7 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
                 f"{error.what}; nothing was changed",
                 "restore it from a backup, or remove it: meshd recreates it from the [gossip] keyring",
             ) from None
-    ring = keys.parse_keyring(files.read_operators(path), str(path))
+    ring = keys.parse_keyring(files.read_config_text(path), str(path))
     files.write(live, keys.format_keyring(ring))
     return ring
 
@@ -289,7 +289,7 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
 def _channel(node: Node, peer: HostId | None) -> Channel:
     ring, session = node.sealer.keyring, node.sealer.session
     if peer is None:
-        return Channel.responder(node.me, session, ring, os.urandom, node.refuses)
+        return Channel.responder(node.me, session, ring, os.urandom, node.why_refused)
     return Channel.initiator(node.me, session, ring, os.urandom, peer)
 
 

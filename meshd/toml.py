@@ -48,12 +48,12 @@ def parse(text: str, source: str) -> dict[str, Any]:
         # The added newline makes tomllib give the position of an error in the last line.
         return tomllib.loads(text + "\n")
     except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
-        there = _there(text, str(error))
+        there = _quote_position(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
 
 
-def _there(text: str, message: str) -> str:
+def _quote_position(text: str, message: str) -> str:
     """Quote the text at a TOML error's position, or name a lookalike of an ASCII character in that line."""
     place = re.search(r"at line (\d+), column (\d+)", message)
     if not place:
@@ -72,11 +72,11 @@ def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
     elif isinstance(value, list):
         for inner in value:
             yield from _with_lookalikes(inner, key)
-    elif isinstance(value, str) and (wrong := blemish(value)):
+    elif isinstance(value, str) and (wrong := encoding_problem(value)):
         yield f"{'.'.join(key)}: {value!r} has {wrong}"
 
 
-def blemish(value: str) -> str:
+def encoding_problem(value: str) -> str:
     """Describe a stray space or a lookalike of an ASCII character in ``value``, or return "".
 
     In a path, only invisible characters count as lookalikes.

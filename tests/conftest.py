@@ -138,7 +138,9 @@ class Opened:
         """Return the command that runs our Python with ``args`` after ``become`` (setpriv and its flags)."""
         modules = f"PYTHONPATH={self.ROOT}:{self.ROOT}/cli"
         command = [*become, "env", modules, "PYTHONDONTWRITEBYTECODE=1", sys.executable, *args]
-        hidden = private_paths.words([Path(sys.base_prefix), *(self.ROOT / tree for tree in self.TREES)])
+        hidden = private_paths.script_arguments(
+            [Path(sys.base_prefix), *(self.ROOT / tree for tree in self.TREES)]
+        )
         if not hidden:
             return command
         script = f'{private_paths.SHOW}\nexec "$@"'

@@ -139,7 +139,7 @@ class FakeKernel:
         self.log.append(list(todo))
         peers = peers or {}
         failures = []
-        for op in ops.singly(todo):
+        for op in ops.expand_bulk(todo):
             try:
                 if op in self.refuse:
                     raise self.refuse[op]

@@ -46,7 +46,7 @@ class World:
             attachments=self.attachments,
             vxlan_port=4789,
             gossip_port=7947,
-            aged=self.aged,
+            long_failed=self.aged,
         )
 
     def endpoint(self, name, network, host, *ips, mac=None):

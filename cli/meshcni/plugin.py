@@ -48,7 +48,7 @@ class Fail(Exception):
         self.code, self.msg, self.details = code, msg, details
 
 
-class Silent(Fail):
+class NoAnswer(Fail):
     """The daemon did not answer. ``asked`` is true if it may have received and carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
@@ -56,7 +56,7 @@ class Silent(Fail):
         self.asked = asked
 
 
-class Reading:
+class DecoderSettings:
     """A stand-in for json.JSONDecoder, with only the attributes that _json.make_scanner reads."""
 
     strict, object_hook, object_pairs_hook = True, None, None
@@ -68,7 +68,7 @@ def main() -> int:
     """Run the operation in CNI_COMMAND and return the exit status."""
     if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
         # No operation was requested: print a banner, like CNI's reference plugins. Nomad reads its version.
-        tell(
+        write_stderr(
             f"CNI meshd plugin v{__version__}\n"
             f"CNI protocol versions supported: {', '.join(VERSIONS)}".encode()
         )
@@ -95,7 +95,7 @@ def main() -> int:
     return status
 
 
-def tell(line: bytes) -> None:
+def write_stderr(line: bytes) -> None:
     """Write a line to standard error, ignoring failures."""
     try:  # noqa: SIM105 - importing contextlib would slow the start
         posix.write(2, line + b"\n")
@@ -125,16 +125,16 @@ def parse(raw: bytes) -> "dict[str, Any]":
     """Parse the configuration. Raises Fail."""
     try:
         text = raw.decode().strip(" \t\r\n")
-        found, end = _json.make_scanner(Reading)(text, 0)  # type: ignore[arg-type]
+        found, end = _json.make_scanner(DecoderSettings)(text, 0)  # type: ignore[arg-type]
         if end == len(text) and type(found) is dict:
             return found
     except (ValueError, StopIteration, RecursionError, SystemError):
         pass  # _json reports bad syntax as SystemError while json.JSONDecodeError is not imported
     what = "the network configuration on standard input is not a JSON object"
-    raise Fail(DECODING, what, mistake(raw) if raw else "it is empty")
+    raise Fail(DECODING, what, describe_json_error(raw) if raw else "it is empty")
 
 
-def mistake(raw: bytes) -> str:
+def describe_json_error(raw: bytes) -> str:
     """Explain why ``raw`` is not a JSON object."""
     import json  # slow to import, but only needed after an error
 
@@ -182,10 +182,13 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
     turn, own = b"1", b""
     for _ in range(3):
         try:
-            wanted = ask(path, [*request(raw), (b"T", turn), (b"K", cookie), (b"S", own), *look(inside)])
-        except Silent as error:
+            wanted = call_daemon(
+                path,
+                [*request(raw), (b"T", turn), (b"K", cookie), (b"S", own), *read_interface_state(inside)],
+            )
+        except NoAnswer as error:
             if error.asked:
-                undo(path, raw)
+                undo_add(path, raw)
             raise
         if wanted[0][0] == b"a":
             turn = b"2"
@@ -198,7 +201,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
         return output_of(wanted)
     if wanted[0][0] == b"n":
         raise Fail(KERNEL, refused, "the endpoint existed before this attempt and was kept")
-    undo(path, raw)
+    undo_add(path, raw)
     raise Fail(KERNEL, refused, "this attempt was rolled back")
 
 
@@ -271,7 +274,7 @@ def plumb(
         # errors. d enables IPv6, and g makes the kernel announce the addresses (gratuitous ARP and NA).
         if tag not in b"hitdg":
             continue
-        words, message = step(value, namespace, index)
+        words, message = unpack_step(value, namespace, index)
         try:
             if tag == b"d":
                 set_sysctl(ifname, b"ipv6", b"disable_ipv6", b"0")
@@ -279,7 +282,7 @@ def plumb(
                 set_sysctl(ifname, b"ipv4", b"arp_notify", b"1")
                 set_sysctl(ifname, b"ipv6", b"ndisc_notify", b"1")
             else:
-                index = say(here if tag == b"h" else inside, message) or index
+                index = send_netlink(here if tag == b"h" else inside, message) or index
         except OSError as error:
             if tag in b"hd" or (tag == b"i" and error.errno != EEXIST):
                 return f"{words}: {error.strerror}"
@@ -294,14 +297,14 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
     """
     path = socket_of(config)
     _, inside, cookie = enter()
-    seen = dict(look(inside))
+    seen = dict(read_interface_state(inside))
     try:
-        return output_of(ask(path, [*request(raw), (b"K", cookie), *seen.items()]))
+        return output_of(call_daemon(path, [*request(raw), (b"K", cookie), *seen.items()]))
     except Fail as error:
         if error.code != AGAIN:
             raise
         try:
-            wrong = differences(config["prevResult"], seen)
+            wrong = interface_differences(config["prevResult"], seen)
         except (LookupError, TypeError, AttributeError, ValueError, OSError):
             raise error from None  # there is no usable prevResult
     if wrong:
@@ -309,7 +312,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
     return b""
 
 
-def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
+def interface_differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
     """List how the container's interface, addresses and routes (``seen``) differ from ADD's ``result``.
 
     A malformed result raises a built-in exception such as KeyError.
@@ -320,12 +323,14 @@ def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]
     told = listed[place]
     if not seen[b"L"]:
         return [f"there is no interface {name}"]
-    ((found, attributes),) = entries(seen[b"L"], 16)
+    ((found, attributes),) = parse_netlink_dump(seen[b"L"], 16)
     wrong = [] if int.from_bytes(found[8:12], sys.byteorder) & IFF_UP else [f"{name} is down"]
     if told.get("mac") and attributes[IFLA_ADDRESS].hex(":") != told["mac"].lower():
         wrong.append(f"{name} has MAC {attributes[IFLA_ADDRESS].hex(':')}, not {told['mac']}")
     addresses = {
-        (more.get(IFA_ADDRESS), head[1]) for head, more in entries(seen[b"A"], 8) if head[4:] == found[4:8]
+        (more.get(IFA_ADDRESS), head[1])
+        for head, more in parse_netlink_dump(seen[b"A"], 8)
+        if head[4:] == found[4:8]
     }
     for each in result["ips"]:
         address, _, length = each["address"].partition("/")
@@ -333,7 +338,7 @@ def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]
             wrong.append(f"{name} does not have {each['address']}")
     gateways = {
         more.get(RTA_GATEWAY, b"")
-        for head, more in entries(seen[b"R"], 12)
+        for head, more in parse_netlink_dump(seen[b"R"], 12)
         if (head[1], head[4]) == (0, MAIN_TABLE)
     }
     defaults = [each.get("gw", "") for each in result.get("routes") or () if each["dst"].endswith("/0")]
@@ -350,11 +355,11 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Detach the container. If the daemon is unreachable, queue the request in a file and report success."""
     path = socket_of(config)
     try:
-        answer = ask(path, request(raw))
+        answer = call_daemon(path, request(raw))
         if answer[0][0] == b"a" and (seen := look_if_there()):
-            answer = ask(path, [*request(raw), (b"T", b"2"), *seen])
+            answer = call_daemon(path, [*request(raw), (b"T", b"2"), *seen])
         return output_of(answer)
-    except Silent:
+    except NoAnswer:
         queue(path, pack(request(raw)))
         return b""
 
@@ -363,33 +368,33 @@ def look_if_there() -> "list[Record]":
     """Return request fields that describe the container's namespace, or [] if it cannot be entered."""
     try:
         _, inside, cookie = enter()
-        return [(b"K", cookie), *look(inside)]
+        return [(b"K", cookie), *read_interface_state(inside)]
     except (Fail, OSError):
         return []
 
 
 def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Remove all attachments that the runtime does not list as valid."""
-    return output_of(ask(socket_of(config), request(raw)))
+    return output_of(call_daemon(socket_of(config), request(raw)))
 
 
-def ready(config: "dict[str, Any]", raw: bytes) -> bytes:
+def check_status(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Handle STATUS: ask the daemon whether the network works on this host."""
     try:
-        return output_of(ask(socket_of(config), request(raw)))
-    except Silent as error:
+        return output_of(call_daemon(socket_of(config), request(raw)))
+    except NoAnswer as error:
         raise Fail(LIMITED, error.msg, error.details) from None
 
 
-COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": ready, "VERSION": version}
+COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": check_status, "VERSION": version}
 
 
-def undo(path: str, raw: bytes) -> None:
+def undo_add(path: str, raw: bytes) -> None:
     """Undo an ADD with a DEL, which is queued if the daemon does not answer."""
     request_ = request(raw, b"DEL")
     try:
-        ask(path, request_)
-    except Silent:
+        call_daemon(path, request_)
+    except NoAnswer:
         queue(path, pack(request_))
 
 
@@ -444,7 +449,7 @@ def pack(records: "list[Record]") -> bytes:
     return b"".join(tag + len(value).to_bytes(4, "big") + value for tag, value in records)
 
 
-def ask(path: str, records: "list[Record]") -> "list[Record]":
+def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
     """Send a request to the daemon, and return the response's (tag, value) pairs. Raises Silent."""
     body = pack(records)
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
@@ -452,7 +457,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
     try:
         # Use SO_SNDTIMEO so that connect() waits if the daemon's listen backlog is full. With settimeout(),
         # it would fail immediately.
-        wait = number(int(ANSWER_S), LONG_BYTES) + bytes(LONG_BYTES)
+        wait = pack_int(int(ANSWER_S), LONG_BYTES) + bytes(LONG_BYTES)
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDTIMEO, wait)
         sock.connect(path)
         sock.settimeout(ANSWER_S)
@@ -473,15 +478,17 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
                 raise
     except (BlockingIOError, TimeoutError):
         what = "did not answer" if sent else "is busy: it did not accept the request"
-        raise Silent(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
+        raise NoAnswer(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
     except OSError as error:
-        raise Silent(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
+        raise NoAnswer(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found, status = unpack(body), header[9:12].decode(errors="replace")
     if status == "503":  # the daemon has reached its connection limit (meshd/http/server.py)
-        raise Silent(f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False)
+        raise NoAnswer(
+            f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False
+        )
     if status != "200" or not found or found[-1][0] != b".":
-        raise Silent(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
+        raise NoAnswer(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
     return found
 
 
@@ -502,7 +509,7 @@ def output_of(records: "list[Record]") -> bytes:
             code, msg, details = value.decode().split("\0")
             raise Fail(int(code), msg, details)
         if tag == b"w":
-            tell(b"meshd: warning: " + value)
+            write_stderr(b"meshd: warning: " + value)
         if tag == b"O":
             return value
     return b""
@@ -563,17 +570,17 @@ def netlink() -> _socket.socket:
     return sock
 
 
-def number(value: int, size: int = 4) -> bytes:
+def pack_int(value: int, size: int = 4) -> bytes:
     """Pack an integer in host byte order."""
     return value.to_bytes(size, sys.byteorder)
 
 
 def message(kind: int, flags: int, body: bytes) -> bytes:
     """Pack a netlink message: linux/netlink.h."""
-    return number(16 + len(body)) + number(kind, 2) + number(flags, 2) + bytes(8) + body
+    return pack_int(16 + len(body)) + pack_int(kind, 2) + pack_int(flags, 2) + bytes(8) + body
 
 
-def look(there: _socket.socket) -> "Iterator[Record]":
+def read_interface_state(there: _socket.socket) -> "Iterator[Record]":
     """Yield raw netlink replies: the interface CNI_IFNAME (empty if missing), all addresses, all routes."""
     yield b"L", link(there, posix.environ.get(b"CNI_IFNAME", b""))
     yield b"A", dump(there, RTM_GETADDR, 8)
@@ -582,10 +589,10 @@ def look(there: _socket.socket) -> "Iterator[Record]":
 
 def link(there: _socket.socket, name: bytes) -> bytes:
     """Return the kernel's message about an interface, or b"" if there is no such interface."""
-    named = number(5 + len(name), 2) + number(IFLA_IFNAME, 2) + name + bytes(4 - len(name) % 4)
+    named = pack_int(5 + len(name), 2) + pack_int(IFLA_IFNAME, 2) + name + bytes(4 - len(name) % 4)
     there.send(message(RTM_GETLINK, 1, bytes(16) + named))
     found = there.recv(1 << 16)
-    return found if number(16, 2) == found[4:6] else b""
+    return found if pack_int(16, 2) == found[4:6] else b""
 
 
 def dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
@@ -601,7 +608,7 @@ def dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
     return found
 
 
-def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
+def parse_netlink_dump(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
     """Yield the fixed header and the attributes of each link, address or route in a netlink reply."""
     at = 0
     while len(reply) - at >= 16:
@@ -617,7 +624,7 @@ def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, b
         at += (length + 3) & ~3
 
 
-def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
+def unpack_step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     """Unpack one of the daemon's configuration steps, and return its description and netlink message.
 
     The daemon knows neither the interface's ifindex nor the namespace's descriptor, so both are filled in
@@ -628,7 +635,7 @@ def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     for place, value in ((record[:2], index), (record[2:4], namespace)):
         at = int.from_bytes(place, "big")
         if at:
-            packed = packed[:at] + number(value) + packed[at + 4 :]
+            packed = packed[:at] + pack_int(value) + packed[at + 4 :]
     return words, packed
 
 
@@ -640,7 +647,7 @@ def set_sysctl(ifname: bytes, family: bytes, setting: bytes, value: bytes) -> No
     posix.close(file)
 
 
-def say(sock: _socket.socket, packed: bytes) -> int:
+def send_netlink(sock: _socket.socket, packed: bytes) -> int:
     """Send a netlink message, and return the ifindex in the reply, or 0 if it has none. Raises OSError."""
     sock.send(packed)
     answer = sock.recv(1 << 16)
@@ -648,7 +655,7 @@ def say(sock: _socket.socket, packed: bytes) -> int:
         return int.from_bytes(answer[20:24], sys.byteorder)
     code = -int.from_bytes(answer[16:20], sys.byteorder, signed=True)
     if code:
-        words = answer[40:].partition(b"\0")[0] if answer[38:40] == number(1, 2) else b""
+        words = answer[40:].partition(b"\0")[0] if answer[38:40] == pack_int(1, 2) else b""
         raise OSError(code, words.decode(errors="replace") or posix.strerror(code))
     return 0
 

@@ -11,7 +11,7 @@ from meshctl.params import WORD, Value
 from meshctl.report import removed, report
 
 
-def names(
+def names_argument(
     word: str, kind: Value = WORD, metavar: str = "NAME..."
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add an argument called ``word`` that takes one or more names."""
@@ -40,7 +40,7 @@ def for_each(
             if single:
                 raise
             status = report(error)
-    join = chain.from_iterable if as_list else _apart
+    join = chain.from_iterable if as_list else _join_blocks
     ctx.obj.emit(answers[0] if single else answers, lambda: join(map(lines, answers)))
     ctx.exit(status)
 
@@ -50,7 +50,7 @@ def remove(ctx: click.Context, route: str, given: Sequence[str]) -> None:
     for_each(ctx, given, lambda name: removed(lambda: ctx.obj.client.delete(route, name)), lambda _: [])
 
 
-def _apart(blocks: Iterable[Iterable[str]]) -> list[str]:
+def _join_blocks(blocks: Iterable[Iterable[str]]) -> list[str]:
     """Join blocks of lines, with an empty line between blocks."""
     together: list[str] = []
     for block in blocks:

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from meshctl.group import together
+from meshctl.group import combine_options
 
 _SETTINGS = {
     "host": ("NAME", "Send this Host header and TLS server name with an http or https check."),
@@ -15,7 +15,7 @@ _SETTINGS = {
     "successes": ("COUNT", "Successes in a row that make a backend ready.  [default: 1]"),
 }
 
-options = together(
+options = combine_options(
     click.option(
         "--check",
         metavar="tcp|http:/PATH|https:/PATH",
@@ -25,7 +25,7 @@ options = together(
 )
 
 
-def take(given: dict[str, Any], current: Callable[[], str] = str) -> str | None:
+def pop_check(given: dict[str, Any], current: Callable[[], str] = str) -> str | None:
     """Remove the --check-* options from ``given``. Return the check's text, or None if it has no option.
 
     ``current`` returns the service's present check. The parts of it that no option replaces are kept.

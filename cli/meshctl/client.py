@@ -107,7 +107,7 @@ class Client:
         with self._request("GET", target(segments, query), None) as connection:
             response = connection.getresponse()
             if response.status >= 400:
-                raise refusal(response.status, self._document(response.read()))
+                raise error_from_response(response.status, self._document(response.read()))
             if connection.sock is not None:
                 connection.sock.settimeout(None)
             while line := response.readline(EVENT_MAX_BYTES):
@@ -119,7 +119,7 @@ class Client:
 
         If systemd created the socket, systemd's PID namespace is compared instead. Raises Unreachable.
         """
-        with closing(self._connected()) as connection:
+        with closing(self._connect()) as connection:
             credentials = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size)
         try:
             theirs = os.stat(f"/proc/{UCRED.unpack(credentials)[0]}/ns/pid")
@@ -136,7 +136,7 @@ class Client:
             response = connection.getresponse()
             raw = response.read()
         if response.status >= 400:
-            raise refusal(response.status, self._document(raw))
+            raise error_from_response(response.status, self._document(raw))
         return response.status, raw
 
     @contextmanager
@@ -146,26 +146,26 @@ class Client:
         if body is not None:
             payload = json.dumps(body).encode()
             headers["Content-Type"] = "application/json"
-        with closing(self._connected()) as connection:
+        with closing(self._connect()) as connection:
             try:
                 # Read the response anyway: the daemon may have sent an error before it closed its end.
                 with suppress(BrokenPipeError):
                     connection.request(method, path, payload, headers)
                 yield connection
             except (OSError, http.client.HTTPException) as error:
-                raise self._broken(error, method) from None
+                raise self._interrupted_error(error, method) from None
 
-    def _connected(self) -> _UnixConnection:
+    def _connect(self) -> _UnixConnection:
         connection = _UnixConnection(self.path)
         try:
             connection.connect()
             connection.sock.settimeout(self._timeout_s)
         except OSError as error:
             connection.close()
-            raise self._not_connected(error) from None
+            raise self._connect_error(error) from None
         return connection
 
-    def _not_connected(self, error: OSError) -> Unreachable:
+    def _connect_error(self, error: OSError) -> Unreachable:
         if error.errno == errno.EAGAIN:  # the listen backlog stayed full
             what = f"meshd at {self.path} is busy: it did not accept the connection within {ANSWER_S:.0f} s"
             return Unreachable(what, f"try again; if this persists, {LOOK}")
@@ -178,7 +178,7 @@ class Client:
         hint = NO_CONFIG if no_config else CONNECT_HINTS.get(error.errno, "")
         return Unreachable(f"{what}: {reason(error)}", hint)
 
-    def _broken(self, error: Exception, method: str) -> Unreachable:
+    def _interrupted_error(self, error: Exception, method: str) -> Unreachable:
         """Build the error for a connection that failed before the response was complete."""
         unsure = "the request may still have taken effect: check before you try again"
         hint = "" if method == "GET" else unsure
@@ -219,7 +219,7 @@ def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> 
     return f"{path}?{asked}" if asked else path
 
 
-def refusal(status: int, document: Any) -> Failed:
+def error_from_response(status: int, document: Any) -> Failed:
     """Convert the daemon's error response, ``{"error", "hint", "lines", "choices"}``, to an exception."""
     answer = document if isinstance(document, dict) else {}
     what = str(answer.get("error") or f"meshd answered with status {status}")

@@ -36,11 +36,11 @@ def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive
         lines.append(f"and {len(endpoints) - LISTED_MAX} more: meshctl endpoint ls")
     click.echo("\n".join(lines), err=True)
     if not yes:
-        ask(invocation)
+        ask_to_continue(invocation)
     return True
 
 
-def ask(invocation: Invocation) -> None:
+def ask_to_continue(invocation: Invocation) -> None:
     """On a terminal, raise Failed unless the user agrees to continue. Scripts are never asked."""
     if invocation.output == "json" or not terminal.interactive():
         return

@@ -9,7 +9,7 @@ import click
 
 from meshctl.errors import WrongUsage
 from meshctl.output import FORMATS, Invocation
-from meshctl.report import near, report
+from meshctl.report import closest_match, report
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -51,7 +51,7 @@ class Group(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command that ``args`` starts with. Raises WrongUsage if there is none."""
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            meant = near(args[0], self.list_commands(ctx))
+            meant = closest_match(args[0], self.list_commands(ctx))
             hint = f"did you mean {ctx.command_path} {meant}?" if meant else f"{ctx.command_path} --help"
             raise WrongUsage(f"no such command: {ctx.command_path} {args[0] or repr('')}", hint)
         return super().resolve_command(ctx, args)
@@ -96,7 +96,7 @@ class LazyGroup(Group):
         raise SystemExit(status if isinstance(status, int) else 0)
 
 
-def together(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine click options and arguments into one decorator. The help lists them in this order."""
 
     def decorate(command: F) -> F:

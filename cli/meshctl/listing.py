@@ -13,7 +13,7 @@ import click
 
 from meshctl import terminal
 from meshctl.errors import WrongUsage
-from meshctl.group import repeatable, together
+from meshctl.group import combine_options, repeatable
 from meshctl.output import Invocation
 from meshctl.table import Safe, printable, table
 
@@ -50,7 +50,7 @@ def labels_of(record: Record) -> list[str]:
 LABELS = Column("LABELS", labels_of, wide=True)
 
 
-class Choice(NamedTuple):
+class ListOptions(NamedTuple):
     """The effect of a list command's --filter, --sort, --format and --quiet options."""
 
     wanted: Callable[[Record], bool]  # whether to show a record
@@ -75,7 +75,7 @@ class Listing:
         """Turn a function that returns records into a command that prints them and takes the list options."""
 
         @functools.wraps(function)
-        def run(invocation: Invocation, /, *, choice: Choice, **rest: Any) -> None:
+        def run(invocation: Invocation, /, *, choice: ListOptions, **rest: Any) -> None:
             self.show_all(invocation, choice.select(function(invocation, **rest)), choice)
 
         return self.options(run)
@@ -95,11 +95,11 @@ class Listing:
                 template = f"{{{{.{self.quiet}}}}}"
             order = None if sort is None else self.order(sort)
             write = None if template is None else self.template(template)
-            choice = Choice(self.filter(rest.pop("filters")), order, write)
+            choice = ListOptions(self.filter(rest.pop("filters")), order, write)
             function(invocation, choice=choice, **rest)
 
         by_label = " Use label=KEY or label=KEY=VALUE for labels." if LABELS in self.columns else ""
-        return together(
+        return combine_options(
             click.pass_obj,
             click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
             repeatable(
@@ -125,7 +125,7 @@ class Listing:
         """Print one record, as JSON or as a table with one row."""
         invocation.emit(record, lambda: self.lines(invocation, [record]))
 
-    def show_all(self, invocation: Invocation, records: list[Record], choice: Choice) -> None:
+    def show_all(self, invocation: Invocation, records: list[Record], choice: ListOptions) -> None:
         """Print records as JSON, with the chosen template, or as a table."""
         write = choice.write or functools.partial(self.lines, invocation)
         invocation.emit(records, lambda: write(records))

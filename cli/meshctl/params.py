@@ -51,7 +51,7 @@ class Name(Value):
     """The name of an object in the cluster. Shell completion fetches candidates from the API ``routes``."""
 
     def __init__(self, *routes: str) -> None:
-        super().__init__("name", _word)
+        super().__init__("name", _parse_name)
         self.routes = routes
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
@@ -102,7 +102,7 @@ def _utf8(value: str) -> str:
     return value
 
 
-def _word(value: str) -> str:
+def _parse_name(value: str) -> str:
     """Validate a name. It must not be empty, because the URL would then select a different API route."""
     if not value:
         raise ValueError("must not be empty")
@@ -194,7 +194,7 @@ def _key_value(value: str) -> tuple[str, str]:
     return _utf8(key), _utf8(rest)
 
 
-WORD = Value("name", _word)
+WORD = Value("name", _parse_name)
 NETWORK, MEMBER, ENDPOINT = Name("networks"), Name("members"), Name("endpoints")
 HOST = Value("name", _host_name)
 IP = Value("ip", _ip)

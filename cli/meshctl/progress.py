@@ -19,11 +19,11 @@ def progress(what: str) -> Iterator[None]:
 
     A nested call shows nothing, because the outer message is more informative.
     """
-    if not terminal.shows(sys.stderr) or not _telling.acquire(blocking=False):
+    if not terminal.is_terminal(sys.stderr) or not _telling.acquire(blocking=False):
         yield
         return
     done = threading.Event()
-    teller = threading.Thread(target=_tell, args=(what, done), daemon=True)
+    teller = threading.Thread(target=_show_progress, args=(what, done), daemon=True)
     teller.start()
     try:
         yield
@@ -33,7 +33,7 @@ def progress(what: str) -> Iterator[None]:
         _telling.release()
 
 
-def _tell(what: str, done: threading.Event) -> None:
+def _show_progress(what: str, done: threading.Event) -> None:
     began, shown = time.monotonic(), False
     while not done.wait(PATIENCE_S):
         sys.stderr.write(f"{ERASED}{what}: {time.monotonic() - began:.0f} s")

@@ -28,21 +28,21 @@ def report(error: BaseException) -> int:
         case click.Abort() | KeyboardInterrupt():
             return EXIT_INTERRUPTED
         case CommandError():
-            say(error.what, error.hint)
+            print_error(error.what, error.hint)
             return error.exit_status
         case click.UsageError():
-            say(_what(error), _hint(error))
+            print_error(_usage_message(error), _usage_hint(error))
             return EXIT_USAGE
         case click.ClickException():
-            say(error.format_message())
+            print_error(error.format_message())
             return EXIT_FAILED
         case OSError():  # an I/O error that the command did not handle
-            say(f"{error.filename}: {reason(error)}" if error.filename else reason(error))
+            print_error(f"{error.filename}: {reason(error)}" if error.filename else reason(error))
             return EXIT_FAILED
     raise error
 
 
-def say(what: str, hint: str = "") -> None:
+def print_error(what: str, hint: str = "") -> None:
     """Print an error and its hint to standard error.
 
     Each line of the hint is printed as a separate hint, so that commands in it can be copied.
@@ -88,14 +88,14 @@ def _write(kind: str, text: str) -> None:
         sys.stderr.flush()
 
 
-def near(word: str, known: list[str]) -> str:
+def closest_match(word: str, known: list[str]) -> str:
     """Return the entry of ``known`` that is most similar to ``word``, or "" if none is close."""
     from difflib import get_close_matches  # imported only after a typo, to keep start-up fast
 
     return next(iter(get_close_matches(word, known, n=1)), "")
 
 
-def _what(error: click.UsageError) -> str:
+def _usage_message(error: click.UsageError) -> str:
     if isinstance(error, click.NoSuchOption):
         return f"no such option: {error.option_name}"
     if isinstance(error, click.MissingParameter):
@@ -110,7 +110,7 @@ def _what(error: click.UsageError) -> str:
     return words[:1].lower() + words[1:]
 
 
-def _hint(error: click.UsageError) -> str:
+def _usage_hint(error: click.UsageError) -> str:
     if error.ctx is None:  # click gives no context when an option is missing its value
         return "meshctl --help, or --help after the command"
     if odd := TYPOGRAPHIC.search(error.message):
@@ -120,7 +120,7 @@ def _hint(error: click.UsageError) -> str:
         )
     if isinstance(error, click.NoSuchOption):
         known = [name for param in error.ctx.command.get_params(error.ctx) for name in param.opts]
-        if meant := near(error.option_name, known):
+        if meant := closest_match(error.option_name, known):
             return f"did you mean {meant}?"
     return f"{error.ctx.command_path} --help"
 

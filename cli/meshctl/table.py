@@ -63,7 +63,7 @@ def escaped(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def measure(value: float | None, unit: str) -> str | None:
+def format_quantity(value: float | None, unit: str) -> str | None:
     """Format a number with one decimal place and its unit."""
     return None if value is None else f"{value:.1f} {unit}"
 
@@ -98,10 +98,10 @@ def table(
     widths = [max(map(len, column)) for column in columns]
     room = width - len(GAP) * (len(widths) - 1)
     if width and sum(widths) > room:
-        columns = [_printable(tuple(map(_first, column))) for column in cells]
+        columns = [_printable(tuple(map(_first_element, column))) for column in cells]
         widths = [max(map(len, column)) for column in columns]
     if width and sum(widths) > room:
-        most = _share(
+        most = _column_limit(
             [widths[at] for at in cut], room - sum(w for at, w in enumerate(widths) if at not in cut)
         )
         for at in cut:
@@ -116,12 +116,12 @@ def table(
     return lines
 
 
-def _first(cell: object) -> object:
+def _first_element(cell: object) -> object:
     """Reduce a list to its first element and an ellipsis. Other cells are returned unchanged."""
     return [cell[0], ELLIPSIS] if isinstance(cell, list) and len(cell) > 1 else cell
 
 
-def _share(widths: Sequence[int], room: int) -> int:
+def _column_limit(widths: Sequence[int], room: int) -> int:
     """Return the largest per-column width limit that makes the columns fit in ``room`` characters."""
     left = len(widths)
     for each in sorted(widths):

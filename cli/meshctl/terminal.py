@@ -8,19 +8,19 @@ from typing import TextIO
 USUAL_WIDTH = 80
 
 
-def shows(stream: TextIO | None) -> bool:
+def is_terminal(stream: TextIO | None) -> bool:
     """Return whether ``stream`` is a terminal."""
     return stream is not None and stream.isatty()
 
 
 def interactive() -> bool:
     """Return whether we can prompt the user: no stream is redirected, and we are not a background job."""
-    return all(map(shows, (sys.stdin, sys.stdout, sys.stderr))) and _in_foreground(sys.stdin.fileno())
+    return all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr))) and _in_foreground(sys.stdin.fileno())
 
 
 def width() -> int:
     """Return the terminal's width, or 0 (no limit) if standard output is not a terminal."""
-    if not shows(sys.stdout):
+    if not is_terminal(sys.stdout):
         return 0
     said = os.environ.get("COLUMNS", "")
     if said.isdecimal() and int(said):
@@ -33,17 +33,17 @@ def width() -> int:
 
 def colours() -> bool:
     """Return whether standard output supports colours and the user has not disabled them (no-color.org)."""
-    return shows(sys.stdout) and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    return is_terminal(sys.stdout) and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def pressed(key: str, *, within_s: float) -> bool:
+def wait_for_key(key: str, *, within_s: float) -> bool:
     """Wait for a key press, and return False on timeout. Without a terminal, just sleep."""
     import select
     import termios
     import tty
 
     deadline = time.monotonic() + within_s
-    if shows(sys.stdin) and _in_foreground(fd := sys.stdin.fileno()):
+    if is_terminal(sys.stdin) and _in_foreground(fd := sys.stdin.fileno()):
         before = termios.tcgetattr(fd)
         tty.setcbreak(fd, termios.TCSANOW)
         try:

@@ -22,7 +22,7 @@ requesting host is expected to have the older ones.
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
-async def answer_for(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswer:
+async def grant_or_refuse(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswer:
     """Grant another host's request for a block or subnet, or return the reason for refusing it."""
     cluster = ctx.cluster
     try:
@@ -38,8 +38,8 @@ async def answer_for(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswe
 async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
     """Answer a peer's request for a block or subnet."""
     cluster = ctx.cluster
-    answer = await answer_for(ctx, peer, ask)
-    namings = _namings(cluster, (item.id for item in answer.grants))
+    answer = await grant_or_refuse(ctx, peer, ask)
+    namings = _appointment_grants(cluster, (item.id for item in answer.grants))
     cluster.peers.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
 
 
@@ -56,7 +56,7 @@ def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
             yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
 
 
-def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
+def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     """Yield the latest grants that appoint successors in the networks of ``grants``.
 
     The recipient of a block must have it confirmed by the successors, and may not know them yet.
@@ -65,13 +65,13 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
         # The book also has appointments that are still being written. If one came back from a peer before
         # it is stored, this host would conclude that it has lost state.
-        stored = [key for key in book.namings(network) if tables.store.get(Kind.GRANT, key) is not None]
+        stored = [key for key in book.appointments(network) if tables.store.get(Kind.GRANT, key) is not None]
         for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
             if grant is not None and grant.parent != NO_PARENT:
                 yield news(grant_item(grant))
 
 
-async def vouch(
+async def confirm_grants(
     tables: Tables, writer: RecordWriter, peers: Peers, alarms: Alarms, peer: HostId, hold: Hold
 ) -> None:
     """Confirm to a peer which of the grants listed in its request ``hold`` are on this host's disk.
@@ -82,7 +82,7 @@ async def vouch(
     """
     if alarms.state_in_doubt:
         return
-    sound = tables.grants.sound
+    sound = tables.grants.is_uncontested
     # List the grants before waiting for the disk write, which may not include grants that arrive later.
     here = [key for key in hold.grants if sound(key)]
     try:
@@ -91,4 +91,4 @@ async def vouch(
         return
     known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
     if known and not alarms.state_in_doubt:
-        peers.send(peer, [*_namings(tables, known), Held(known)])
+        peers.send(peer, [*_appointment_grants(tables, known), Held(known)])

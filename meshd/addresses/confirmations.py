@@ -15,7 +15,7 @@ from meshd.messages import Held, Hold, News
 from meshd.model import Confirmed, Grant, HostId, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.state.addresses.confirm import Confirming, excused
+from meshd.state.addresses.confirm import ConfirmationTracker, exempt_hosts
 from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
@@ -31,7 +31,7 @@ class Confirmations:
     def __init__(self, me: HostId, book: GrantBook) -> None:
         self._me = me
         self._book = book
-        self._waiting = Confirming(me, book)
+        self._waiting = ConfirmationTracker(me, book)
         self._wake = trio.Event()
         self._awaited = trio.Event()
         self._changed = trio.Event()
@@ -42,7 +42,7 @@ class Confirmations:
         if self._waiting:  # most grants are other hosts', and each round visits all members
             self._wake.set()
 
-    def heard(self, confirmer: HostId, held: Held) -> None:
+    def note_confirmed(self, confirmer: HostId, held: Held) -> None:
         """Record the grants that a host has confirmed."""
         self._waiting.heard(confirmer, held.grants)
         self._wake.set()
@@ -52,7 +52,7 @@ class Confirmations:
         """Ask for missing confirmations until cancelled. Results are persisted to survive a restart."""
         while True:
             self._wake, self._awaited = trio.Event(), trio.Event()
-            unasked = _excused(cluster)
+            unasked = _exempt_hosts(cluster)
             done = self._waiting.take_confirmed(unasked)
             for confirmer, keys in self._waiting.due(cluster.clock.now(), cluster.alive(), unasked).items():
                 along = [News((grant_item(grant),)) for grant in map(self._book.grant, keys) if grant]
@@ -94,9 +94,9 @@ class Confirmations:
         return self._missing(cluster, keys)
 
     def _missing(self, tables: Tables, keys: Collection[GrantId]) -> set[HostId]:
-        unconfirmed, unasked = [key for key in keys if not self._book.valid(key)], _excused(tables)
+        unconfirmed, unasked = [key for key in keys if not self._book.valid(key)], _exempt_hosts(tables)
         return {host for key in unconfirmed for host in self._waiting.missing(key, unasked)}
 
 
-def _excused(tables: Tables) -> set[HostId]:
-    return excused(tables.members.values(), tables.gone())
+def _exempt_hosts(tables: Tables) -> set[HostId]:
+    return exempt_hosts(tables.members.values(), tables.gone())

@@ -51,9 +51,9 @@ class AddressesFeature(Feature):
                 BlockAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
                 SubnetAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
                 Hold: cluster.tasks.in_background(
-                    partial(answers.vouch, cluster, cluster.writer, cluster.peers, cluster.alarms)
+                    partial(answers.confirm_grants, cluster, cluster.writer, cluster.peers, cluster.alarms)
                 ),
-                Held: confirmations.heard,
+                Held: confirmations.note_confirmed,
             },
             jobs=[Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True)],
         )

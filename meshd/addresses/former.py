@@ -15,7 +15,7 @@ from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import ID_BYTES, ContainerRef, EndpointId, FormerAddress, Item, Key, Kind, NetworkId, Version
 from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import Allotted
+from meshd.state.addresses.singles import Allocation
 from meshd.state.indexed import IndexedDict
 from meshd.state.store import Change
 
@@ -33,7 +33,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         self._tables = tables
         self._serial = 0
 
-    def _labels(self, value: FormerAddress) -> list[Hashable]:
+    def _index_keys(self, value: FormerAddress) -> list[Hashable]:
         container = value.container
         scope = (value.network, container.runtime)
         return [scope, (*scope, "id", container.id), (*scope, "name", container.name)]
@@ -51,16 +51,16 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
 
     def on(self, network: NetworkId, runtime: str) -> list[FormerAddress]:
         """Return the former addresses of a runtime's containers on a network, oldest release first."""
-        return sorted((self[id_] for id_ in self._under((network, runtime))), key=lambda each: each.serial)
+        return sorted((self[id_] for id_ in self._keys_for((network, runtime))), key=lambda each: each.serial)
 
     def of(self, network: NetworkId, container: ContainerRef, ifname: str) -> list[FormerAddress]:
         """Return a container's former addresses, best first. A new container gets those of its namesake."""
-        ids = self._with(network, container, "id") or self._with(network, container, "name")
+        ids = self._matching(network, container, "id") or self._matching(network, container, "name")
         return sorted((self[id_] for id_ in ids), key=lambda each: (each.ifname != ifname, -each.serial))
 
-    def _with(self, network: NetworkId, container: ContainerRef, field: str) -> set[bytes]:
+    def _matching(self, network: NetworkId, container: ContainerRef, field: str) -> set[bytes]:
         value = container.id if field == "id" else container.name
-        return {*self._under((network, container.runtime, field, value))} if value else set()
+        return {*self._keys_for((network, container.runtime, field, value))} if value else set()
 
     def is_free(self, former: FormerAddress) -> bool:
         """Return whether no endpoint has or awaits a former address."""
@@ -80,12 +80,14 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
                 endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial
             )
             new[_id(former)] = former
-            namesakes = self._with(endpoint.network, container, "name")
+            namesakes = self._matching(endpoint.network, container, "name")
             dropped |= {each for each in namesakes if self[each].ifname == attachment.ifname}
         dropped -= new.keys()
         if len(self) + len(new) > REMEMBERED_MAX:
             staying = {id_: each for id_, each in (self | new).items() if id_ not in dropped}
-            dropped.update(sorted(staying, key=lambda id_: self._worth(staying[id_]))[:-REMEMBERED_MAX])
+            dropped.update(
+                sorted(staying, key=lambda id_: self._retention_rank(staying[id_]))[:-REMEMBERED_MAX]
+            )
         items = [self._item(each) for id_, each in new.items() if id_ not in dropped]
         return items, [Key(Kind.FORMER_ADDRESS, id_) for id_ in dropped if id_ in self]
 
@@ -98,7 +100,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
             if self.get(_id(each)) == each
         ]
 
-    def _worth(self, former: FormerAddress) -> tuple[bool, bool, int]:
+    def _retention_rank(self, former: FormerAddress) -> tuple[bool, bool, int]:
         return former.network in self._tables.networks, former.container.restartable, former.serial
 
     def _item(self, former: FormerAddress) -> Item:
@@ -116,8 +118,10 @@ def _id(former: FormerAddress) -> bytes:
 
 
 async def recover(
-    to: Recipient, formers: Sequence[FormerAddress], allot: Callable[[tuple[bytes, ...]], Awaitable[Allotted]]
-) -> Allotted | None:
+    to: Recipient,
+    formers: Sequence[FormerAddress],
+    allot: Callable[[tuple[bytes, ...]], Awaitable[Allocation]],
+) -> Allocation | None:
     """Reserve the first of ``formers`` that is free, by calling ``allot``. Return None if that fails.
 
     Only one is tried, because the attempt may have to wait for the host that now owns the address.

@@ -22,7 +22,7 @@ from meshd.node import Node
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.state.addresses.allocation import Full, NeedBlock, choose, holdings
+from meshd.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
 
@@ -80,27 +80,29 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
     tried: set[HostId] = set()
     given: list[Item] = []
     for number in range(GRANT_DEPTH_MAX_ONE):
-        found = _take(to, space, tried, want)
+        found = _try_reserve(to, space, tried, want)
         if isinstance(found, int):
             return found
         if isinstance(found, Unconfirmed):
-            await wait(to.cluster, to.ctx.confirmations, found)
+            await wait_for_confirmation(to.cluster, to.ctx.confirmations, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
         elif not number:
-            tried |= unreachable(to.cluster, space.network)
+            tried |= unreachable_owners(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
             # No other host can grant the index, so a refusal by its owner is raised to the caller.
             tried.add(found.owners[0])
             given = await to.ctx.grant_requests.block(
                 found.owners[0], space.network, found.size, want, proof=given
             )
-    return _index(_take(to, space, tried, want))
+    return _index(_try_reserve(to, space, tried, want))
 
 
-async def wait(cluster: Cluster, confirmations: Confirmations, unconfirmed: Unconfirmed) -> None:
+async def wait_for_confirmation(
+    cluster: Cluster, confirmations: Confirmations, unconfirmed: Unconfirmed
+) -> None:
     """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
     missing = sorted(map(cluster.host_name, await confirmations.settled(cluster, unconfirmed.grants)))
     if missing:
@@ -115,23 +117,23 @@ async def wait(cluster: Cluster, confirmations: Confirmations, unconfirmed: Unco
 
 async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
     """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
-    found = _take(to, space, set())
+    found = _try_reserve(to, space, set())
     if isinstance(found, int):
         return found
     cluster, network = to.cluster, to.network.id
-    tried = unreachable(cluster, network)
+    tried = unreachable_owners(cluster, network)
     unconfirmed: Unavailable | None = None
     refusals: list[Unavailable] = []
-    async with cluster.locks.asking(network):
+    async with cluster.locks.block_request_lock(network):
         try:
             for number in range(BLOCK_ASKS_MAX + len(cluster.members)):
-                found = _take(to, space, tried)
+                found = _try_reserve(to, space, tried)
                 if isinstance(found, int):
                     return found
                 if isinstance(found, Unconfirmed):
                     unconfirmed = None
                     try:
-                        await wait(cluster, to.ctx.confirmations, found)
+                        await wait_for_confirmation(cluster, to.ctx.confirmations, found)
                     except Unavailable as error:
                         unconfirmed = error
                         tried.add(cluster.me)
@@ -149,14 +151,14 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
                     tried.add(owner)
-            return _index(_take(to, space, {*tried, *cluster.members}))
+            return _index(_try_reserve(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise unconfirmed or _explained(
+            raise unconfirmed or _with_refusal_cause(
                 cluster, cluster.node, cluster.alarms, space, error, refusals
             ) from None
 
 
-def _explained(
+def _with_refusal_cause(
     tables: Tables,
     node: Node,
     alarms: Alarms,
@@ -167,7 +169,7 @@ def _explained(
     """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
     if isinstance(error, Full) or alarms.allocation_stopped:
         return error
-    for holding in holdings(space, tables.grants, tables.usage):
+    for holding in free_space_by_owner(space, tables.grants, tables.usage):
         if holding.free and holding.owner in tables.forgotten:
             name = tables.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
@@ -184,7 +186,7 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
         raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
     part = msgspec.structs.replace(space, auto=space.auto_part(first, first + within.num_addresses))
     try:
-        return _index(_take(to, part, {*cluster.members}))
+        return _index(_try_reserve(to, part, {*cluster.members}))
     except Unavailable as error:
         full = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
     used = cluster.usage.of(to.network.id).holders
@@ -199,7 +201,7 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
     raise full
 
 
-def _take(
+def _try_reserve(
     to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock | Unconfirmed:
     """Reserve and return a free index, or return the step that has to come first.
@@ -230,7 +232,7 @@ def _index(found: int | NeedBlock | Unconfirmed) -> int:
     return found
 
 
-def unreachable(tables: Tables, network: NetworkId) -> set[HostId]:
+def unreachable_owners(tables: Tables, network: NetworkId) -> set[HostId]:
     """Return the hosts that own blocks of a network and are not alive in this host's view."""
     owners = {owner for owner, _ in tables.grants.blocks(network) if owner is not None}
     return owners - set(tables.alive())

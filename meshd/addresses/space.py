@@ -9,13 +9,13 @@ from functools import partial
 
 from meshd.addresses import split
 from meshd.addresses.context import AddressContext
-from meshd.addresses.obtain import unreachable, wait
+from meshd.addresses.obtain import unreachable_owners, wait_for_confirmation
 from meshd.config import BLOCK_SHARE
 from meshd.errors import Unavailable
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
 from meshd.networks.grant_requests import GrantRequests
-from meshd.networks.networks import facts, is_local, known, live
+from meshd.networks.networks import facts, is_local, live, with_granted_subnets
 from meshd.networks.peer_waits import check_fresh
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.clock import Clock
@@ -23,16 +23,18 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses import blocks
-from meshd.state.addresses.allocation import holdings, low_water
+from meshd.state.addresses.allocation import free_space_by_owner, is_running_low
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import IndexSpace, Layout
-from meshd.state.addresses.singles import SingleSpace, singles_of, space_of
+from meshd.state.addresses.singles import SingleSpace, pseudo_network_id, space_of
 
 
 def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
-    if not is_local(network) and any(map(_low(cluster, cluster.clock), Layout.of(network).spaces)):
+    if not is_local(network) and any(
+        map(_is_low_predicate(cluster, cluster.clock), Layout.of(network).spaces)
+    ):
         cluster.tasks.background(fetch, cluster, grant_requests, network.id)
 
 
@@ -52,8 +54,8 @@ def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
             cluster.tasks.background(fetch, cluster, grant_requests, item.id)
 
 
-def _low(tables: Tables, clock: Clock) -> Callable[[IndexSpace], bool]:
-    return lambda space: low_water(space, tables.grants, tables.usage, tables.me, clock.now())
+def _is_low_predicate(tables: Tables, clock: Clock) -> Callable[[IndexSpace], bool]:
+    return lambda space: is_running_low(space, tables.grants, tables.usage, tables.me, clock.now())
 
 
 async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
@@ -66,13 +68,16 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
     item = cluster.store.get(Kind.NETWORK, network_id)
     if item is None or item.dead:
         return
-    away = {cluster.me, *unreachable(cluster, network_id)}
+    away = {cluster.me, *unreachable_owners(cluster, network_id)}
     with cluster.locks.fetching(network_id) as first:
         if not first:
             return
-        async with cluster.locks.asking(network_id):
-            for space in filter(_low(cluster, cluster.clock), Layout.of(known(cluster, item)).spaces):
-                for holding in holdings(space, cluster.grants, cluster.usage):
+        async with cluster.locks.block_request_lock(network_id):
+            for space in filter(
+                _is_low_predicate(cluster, cluster.clock),
+                Layout.of(with_granted_subnets(cluster, item)).spaces,
+            ):
+                for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
                     if holding.owner in away or not holding.givable:
                         continue
                     with suppress(Unavailable):
@@ -90,14 +95,14 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     """
     cluster = ctx.cluster
     await check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
-    space = await _asked(cluster, cluster.writer, ask)
+    space = await _requested_range(cluster, cluster.writer, ask)
     if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
         return [grant]
     try:
-        grants = _cut(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     except Unconfirmed as unconfirmed:
-        await wait(cluster, ctx.confirmations, unconfirmed)
-        grants = _cut(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+        await wait_for_confirmation(cluster, ctx.confirmations, unconfirmed)
+        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)
     await cluster.writer.commit(grants)
@@ -108,24 +113,24 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     return grants
 
 
-async def _asked(tables: Tables, writer: RecordWriter, ask: BlockAsk) -> IndexSpace:
+async def _requested_range(tables: Tables, writer: RecordWriter, ask: BlockAsk) -> IndexSpace:
     """Return the range of indices in which the requested addresses lie. Raises Unavailable."""
     item = tables.store.get(Kind.NETWORK, ask.network)
     if item is None and ask.exact and ask.size == 1:
-        item = next((each for each in live(tables) if singles_of(each.id) == ask.network), None)
+        item = next((each for each in live(tables) if pseudo_network_id(each.id) == ask.network), None)
         if item is not None:
             if split.creator(tables, item.id) == tables.me:
                 await split.write_root(tables, writer, item.id)
             return space_of(item.id, facts(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")
-    space = Layout.of(known(tables, item)).space_at(ask.start)
+    space = Layout.of(with_granted_subnets(tables, item)).space_at(ask.start)
     if space is None or (ask.exact and ask.start + ask.size > space.end):
         raise Unavailable("no subnet known to this host contains these addresses")
     return space
 
 
-def _cut(
+def _choose_grants(
     tables: Tables, alarms: Alarms, clock: Clock, space: IndexSpace, asker: HostId, ask: BlockAsk
 ) -> list[Item]:
     # Allocation may have stopped while this host waited for other hosts to confirm a grant.

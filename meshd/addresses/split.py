@@ -20,35 +20,45 @@ from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import number, place_of, root, singles_of, space_of, split, split_grant
+from meshd.state.addresses.singles import (
+    grant_index_of,
+    index_or_hash,
+    pseudo_network_id,
+    root_grant,
+    space_of,
+    split,
+    split_grant,
+)
 
 
-async def take(to: Recipient, ip: bytes) -> None:
+async def reserve_single(to: Recipient, ip: bytes) -> None:
     """Reserve ``ip`` but not the other IP family's address at its index. Raises Conflict, Unavailable."""
     cluster, network, layout = to.cluster, to.network.id, to.layout
-    singles, index = singles_of(network), layout.index_of(ip)
+    singles, index = pseudo_network_id(network), layout.index_of(ip)
     if is_local(to.network):
-        whole = cluster.usage.of(network).holders.get(number(layout, ip), ())
+        whole = cluster.usage.of(network).holders.get(index_or_hash(layout, ip), ())
         holders = {id_ for id_ in whole if not cluster.usage.uses(id_, singles)}
-        holders = (holders | {*cluster.usage.of(singles).holders.get(place_of(ip), ())}) - to.mine
+        holders = (holders | {*cluster.usage.of(singles).holders.get(grant_index_of(ip), ())}) - to.mine
         if holders:
             what = f"{text_ip(ip)} of network {layout.name} is in use"
             raise AddressInUse(what, holders)
         return
-    await _own(to, ip)
+    await _acquire_address(to, ip)
     space = None if index is None else layout.space_at(index)
     if index is not None and space is not None and space.why_reserved(index) is None:
-        async with cluster.locks.splitting(network, index):
+        async with cluster.locks.split_lock(network, index):
             await _split(to, index)
 
 
-async def _own(to: Recipient, ip: bytes) -> None:
+async def _acquire_address(to: Recipient, ip: bytes) -> None:
     """Become the owner of the individual address ``ip`` and reserve it, leaving its index untouched."""
-    cluster, place = to.cluster, place_of(ip)
+    cluster, place = to.cluster, grant_index_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
         if cluster.grants.genesis(single.network) is None:
-            await _begin(cluster, cluster.writer, cluster.node, to.ctx.grant_requests, to.network.id, place)
+            await _obtain_root(
+                cluster, cluster.writer, cluster.node, to.ctx.grant_requests, to.network.id, place
+            )
         await obtain.reserve_exactly(to, single, place)
     except Unavailable as error:
         owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
@@ -62,7 +72,7 @@ async def _own(to: Recipient, ip: bytes) -> None:
         raise Unavailable(error.what, hint) from None
 
 
-async def _begin(
+async def _obtain_root(
     tables: Tables,
     writer: RecordWriter,
     node: Node,
@@ -88,7 +98,7 @@ async def _begin(
             tables, node, f"host {tables.host_name(host)} created the network and was forgotten"
         )
     elif host in tables.alive():
-        await grant_requests.block(host, singles_of(network), 1, place)
+        await grant_requests.block(host, pseudo_network_id(network), 1, place)
     else:
         name = tables.host_name(host)
         raise Unavailable(
@@ -114,7 +124,7 @@ async def _split(to: Recipient, index: int) -> None:
     told = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
     if split_grant(cluster.grants, network, index) is None:
         holders = {*cluster.usage.of(network).holders.get(index, ())} - to.mine
-        using = {id_: _only(to, id_, index) for id_ in holders}
+        using = {id_: _only_used_address(to, id_, index) for id_ in holders}
         owner = cluster.grants.owner_of(network, index)
         if not holders or owner is None or owner == cluster.me:
             await _split_here(to, index, using)
@@ -133,7 +143,7 @@ async def _split(to: Recipient, index: int) -> None:
         raise Unavailable(f"{told} cannot be allocated separately", "choose another address")
     grant = cluster.grants.grant(key)
     if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
-        await obtain.wait(
+        await obtain.wait_for_confirmation(
             cluster, to.ctx.confirmations, Unconfirmed(told, [key], "were split for separate allocation")
         )
 
@@ -147,7 +157,7 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
     keeper = to._replace(endpoint=cluster.entropy(ID_BYTES))
     try:
         for id_, ip in using.items():
-            await _own(keeper._replace(mine={id_}), ip)
+            await _acquire_address(keeper._replace(mine={id_}), ip)
         await obtain.reserve(keeper._replace(mine=to.mine | using.keys()), index)
         item = split(cluster.grants, network, index, cluster.me)
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
@@ -160,11 +170,11 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
         cluster.usage.unreserve(keeper.endpoint)
 
 
-def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
+def _only_used_address(to: Recipient, id_: EndpointId, index: int) -> bytes:
     """Return the one address of an index that an endpoint uses. Raises Conflict if it uses both."""
-    uses, singles = to.cluster.usage.places(id_), singles_of(to.network.id)
+    uses, singles = to.cluster.usage.indices_of(id_), pseudo_network_id(to.network.id)
     ips = to.layout.ips(index)
-    found = [ip for ip in ips if (singles, place_of(ip)) in uses]
+    found = [ip for ip in ips if (singles, grant_index_of(ip)) in uses]
     if len(found) != 1:
         what = f"{' and '.join(map(text_ip, ips))} are in use by endpoint {id_.hex()}"
         raise AddressInUse(what, [id_])
@@ -180,12 +190,12 @@ async def split_for(ctx: AddressContext, network: NetworkId, index: int) -> Item
     cluster = ctx.cluster
     if network not in cluster.networks:
         return None
-    holders, singles = cluster.usage.of(network).holders.get(index, ()), singles_of(network)
+    holders, singles = cluster.usage.of(network).holders.get(index, ()), pseudo_network_id(network)
     uses_one = any(cluster.usage.uses(id_, singles) for id_ in holders)
     if not uses_one and split_grant(cluster.grants, network, index) is None:
         return None
     # Wait until any concurrent change that separates this index's two addresses is on disk.
-    async with cluster.locks.splitting(network, index):
+    async with cluster.locks.split_lock(network, index):
         if split_grant(cluster.grants, network, index) is None:
             item = by_id(cluster, network)
             await _split(Recipient(ctx, item, Layout.of(item)), index)
@@ -206,7 +216,7 @@ async def write_root(tables: Tables, writer: RecordWriter, network: NetworkId) -
     The grant makes the network's creator the first owner of all such addresses. Only the creator may call
     this function, or its successor if the creator was forgotten. Raises Unavailable.
     """
-    item = root(tables.grants, network)
+    item = root_grant(tables.grants, network)
     if item is None:
         raise Unavailable("this host does not know yet which host created the network")
     if tables.store.get(item.kind, item.id) is None:

@@ -33,7 +33,9 @@ class Api:
 
         def record(result: str, error: str = "") -> None:
             if route.verb:
-                audit(self.log, request.peer, route.verb, object_of(request, route), started, result, error)
+                audit(
+                    self.log, request.peer, route.verb, audit_object(request, route), started, result, error
+                )
             elif result == Forbidden.code:
                 audit(self.log, request.peer, request.method.lower(), request.path, started, result, error)
 
@@ -61,7 +63,7 @@ class Api:
             raise Forbidden(f"uid {peer.uid} has read-only access and may not {what}", "run it as root")
 
 
-class _Named(msgspec.Struct):
+class _AuditFields(msgspec.Struct):
     """The fields of a request body that appear in the audit log."""
 
     name: Any = None
@@ -72,12 +74,12 @@ class _Named(msgspec.Struct):
     host: Any = None
 
 
-def object_of(request: Request, route: Route) -> str:
+def audit_object(request: Request, route: Route) -> str:
     """Name the object of a request for the audit log: the path's variable, or else names from the body."""
     if route.variable:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:
-        said = decode(request.body, _Named)
+        said = decode(request.body, _AuditFields)
     except MeshdError:
         return ""
     path = said.netns.get("path") if isinstance(said.netns, dict) else None

@@ -6,11 +6,11 @@ from meshd.api import report
 from meshd.api.metrics import (
     KINDS,
     MetricsPage,
-    disagreement,
     endpoints_here,
     failed_since,
     members_by_state,
     refusals,
+    seconds_since_agreement,
 )
 from meshd.api.routes import OWN_ROUTES
 from meshd.feature import Feature, Metric
@@ -39,7 +39,7 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("kernel_drift", "1 if the kernel differs from the desired state.",
            lambda api: any(api.cluster.reconciler.counts().values())),
     Metric("kernel_fights", "Number of kernel objects that another program keeps changing.",
-           lambda api: api.event_log.fights),
+           lambda api: api.event_log.flapping_objects),
     Metric("loop_lag_seconds", "Delay of the event loop's latest wake-up.",
            lambda api: api.cluster.lag.last_s),
     Metric("loop_lag_worst_seconds", "Largest event loop delay in the last minute.",
@@ -47,7 +47,7 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("journal_bytes", "Size of the journal on disk.", lambda api: api.cluster.disk.bytes),
     Metric("disagreement_seconds",
            "Time since this host's records last matched a peer's. 0 if no peer is alive.",
-           lambda api: disagreement(api.cluster, api.cluster.node, api.cluster.clock)),
+           lambda api: seconds_since_agreement(api.cluster, api.cluster.node, api.cluster.clock)),
     Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
            lambda api: len(api.cluster.node.sealer.keyring.keys)),
     Metric("datagrams_sent", "Gossip datagrams sent.", lambda api: api.cluster.gossip.sent, counter=True),
@@ -101,7 +101,7 @@ class ApiFeature(Feature):
         yield Hooks(queries=[report.QUERY.answered_by(self._report)])
 
     async def _report(self, _: None) -> dict[str, str]:
-        return await report.texts(
+        return await report.local_files(
             self.cluster,
             self.resolver,
             self.mtu_watch,

@@ -76,7 +76,7 @@ def refusals(node: Node) -> dict[str, int]:
     return {key.removeprefix(REFUSED): counters[key] for key in counters if key.startswith(REFUSED)}
 
 
-def disagreement(tables: Tables, node: Node, clock: Clock) -> float:
+def seconds_since_agreement(tables: Tables, node: Node, clock: Clock) -> float:
     """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
     return max(clock.now() - node.agreed_at, 0.0) if len(tables.alive()) > 1 else 0.0
 
@@ -91,7 +91,7 @@ def endpoints_here(tables: Tables) -> dict[str, int]:
     """Count this host's endpoints by network."""
     here = (tables.endpoints[id_].network for id_ in tables.attachments if id_ in tables.endpoints)
     return {
-        str(tables.networks.shown(id_)): count
+        str(tables.networks.display_name(id_)): count
         for id_, count in Counter(here).items()
         if id_ in tables.networks
     }

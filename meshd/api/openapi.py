@@ -40,7 +40,7 @@ def describe(routes: Sequence[Route]) -> Document:
         "openapi": "3.1.0",
         "info": {"title": "meshd", "version": __version__, "description": DESCRIPTION},
         "paths": paths,
-        "components": {"schemas": _portable(components), "responses": {"Error": error}},
+        "components": {"schemas": _normalise_schema(components), "responses": {"Error": error}},
     }
 
 
@@ -80,13 +80,13 @@ def _content(media_type: str, schema: Document) -> Document:
     return {media_type: {"schema": schema}}
 
 
-def _portable(schema: Any) -> Any:
+def _normalise_schema(schema: Any) -> Any:
     r"""Join each description into one line, and replace ``\A`` and ``\Z``, which JSON Schema lacks."""
     if isinstance(schema, list):
-        return [_portable(each) for each in schema]
+        return [_normalise_schema(each) for each in schema]
     if not isinstance(schema, dict):
         return schema
-    result = {key: _portable(value) for key, value in schema.items()}
+    result = {key: _normalise_schema(value) for key, value in schema.items()}
     if isinstance(result.get("pattern"), str):
         result["pattern"] = result["pattern"].replace(r"\A", "^").replace(r"\Z", "$")
     if isinstance(result.get("description"), str):

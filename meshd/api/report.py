@@ -26,7 +26,7 @@ TEXT_MAX_CHARS = 1024 * 1024
 QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)
 
 
-async def texts(
+async def local_files(
     cluster: Cluster,
     resolver: Resolver,
     mtu_watch: MtuWatch,
@@ -44,8 +44,8 @@ async def texts(
         "networks": all_networks(cluster),
         "diff": await diff(cluster, cluster.reconciler, cluster.kernel),
         "doctor": await doctor.examine(examiner),
-        "events": cluster.events.kept(),
-        "keys": ringkeys.listed(cluster, cluster.node),
+        "events": cluster.events.recent(),
+        "keys": ringkeys.list_keys(cluster, cluster.node),
         "settings": cluster.settings,
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}

@@ -84,7 +84,7 @@ async def _get_status(
 async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
     """List recent events, one JSON object per line."""
     if not call.switch("follow"):
-        return Response(body=b"".join(map(_line, events.kept())), content_type=NDJSON)
+        return Response(body=b"".join(map(_line, events.recent())), content_type=NDJSON)
     return Response(stream=_follow(events), content_type=NDJSON)
 
 

@@ -12,9 +12,9 @@ from meshd.api.dispatch import Api
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.feature import Feature
 from meshd.http.credentials import Access
-from meshd.http.listen import stand
+from meshd.http.listen import open_listeners
 from meshd.http.server import ApiServer, Server
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 
 # The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
 BODY_MAX_BYTES = 1 << 20
@@ -26,7 +26,10 @@ GROUP = "meshd"
 
 
 async def open_api(
-    features: Sequence[Feature], run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
+    features: Sequence[Feature],
+    run_dir: Path,
+    passed: Sequence[socket.socket] = (),
+    loop: Heartbeat | None = None,
 ) -> ApiServer:
     """Listen on the sockets that systemd ``passed`` for the API, or else at ``run_dir``/api.sock.
 
@@ -35,11 +38,11 @@ async def open_api(
 
     Raises Conflict if another daemon is serving there, and Unavailable if the socket cannot be created.
     """
-    readers = await trio.to_thread.run_sync(_readers)
+    readers = await trio.to_thread.run_sync(_reader_gid)
     access = Access(os.geteuid(), readers)
     mine = {os.getegid(), *os.getgroups()}
     group = readers if readers in mine or os.geteuid() == 0 else None
-    standing = stand(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
+    standing = open_listeners(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
     server = Server(
         Api(features, access).handle,
         access.may_read,
@@ -50,7 +53,7 @@ async def open_api(
     return ApiServer(standing, server)
 
 
-def _readers() -> int | None:
+def _reader_gid() -> int | None:
     try:
         return grp.getgrnam(GROUP).gr_gid
     except KeyError:

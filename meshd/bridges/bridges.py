@@ -42,7 +42,7 @@ class BridgeState(msgspec.Struct, frozen=True):
 
     id: bytes
     bridge: Bridge
-    card: Nic  # the bridge device
+    nic: Nic  # the bridge device
     others: tuple[str, ...]  # ports that meshd did not add, such as the taps of virtual machines
 
 
@@ -51,22 +51,22 @@ async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
     for bridge_id, bridge in cluster.bridges.items():
         if bridge.name == name:
             return bridge_id, bridge
-    card = await look(cluster, name)
-    if card.name != name:  # ``name`` is an alternative name of the device
-        return await find(cluster, card.name)
-    if names.is_lan_bridge(card.alias):
-        raise taken(cluster, card, None)
+    nic = await read_nic(cluster, name)
+    if nic.name != name:  # ``name`` is an alternative name of the device
+        return await find(cluster, nic.name)
+    if names.is_lan_bridge(nic.alias):
+        raise name_taken_error(cluster, nic, None)
     raise NotFound(f"no bridge {name[:64]!r}", "meshctl bridge ls lists them")
 
 
-async def look(cluster: Cluster, name: str) -> Nic:
+async def read_nic(cluster: Cluster, name: str) -> Nic:
     """Read a network interface's state from the kernel. Raises KernelError."""
-    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.card, name)
+    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.nic, name)
 
 
-async def brief(reconciler: Reconciler, kernel: Namespace, name: str) -> Nic:
+async def read_nic_basics(reconciler: Reconciler, kernel: Namespace, name: str) -> Nic:
     """Read a device's basic state, at a cost independent of the number of devices. Raises KernelError."""
-    return await reconciler.in_kernel_thread(kernel.bridging.brief, name)
+    return await reconciler.in_kernel_thread(kernel.bridging.read_nic_basics, name)
 
 
 async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState, bool]:
@@ -76,17 +76,17 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
     with nothing changed.
     """
     rules.check_name(request.name)
-    async with cluster.locks.bridging:
+    async with cluster.locks.lan_bridge_lock:
         for bridge_id, bridge in cluster.bridges.items():
             if bridge.name == request.name:
-                return await found(cluster, bridge_id), False
-        card = await look(cluster, request.name)
-        lost = unrecorded(cluster, card)
+                return await current_state(cluster, bridge_id), False
+        nic = await read_nic(cluster, request.name)
+        lost = unrecorded_bridge_id(cluster, nic)
         if lost is not None:
-            return await _take_back(cluster, lost, card), True
-        if not card.missing:
-            raise taken(cluster, card, await owner_of(card))
-        maker = await trio.to_thread.run_sync(managers.maker, request.name)
+            return await _rebuild_record(cluster, lost, nic), True
+        if not nic.missing:
+            raise name_taken_error(cluster, nic, await owner_of(nic))
+        maker = await trio.to_thread.run_sync(managers.bridge_creator, request.name)
         if maker is not None:
             raise Conflict(
                 f"{maker.program} is configured to create bridge {request.name} ({maker.file}); "
@@ -103,86 +103,85 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
                 await forget(cluster.writer, bridge_id)
                 raise error
         log.info("bridge created", bridge=request.name)
-        return await found(cluster, bridge_id), True
+        return await current_state(cluster, bridge_id), True
 
 
-def unrecorded(tables: Tables, card: Nic) -> bytes | None:
-    """Return the id of the LAN bridge ``card`` if this cluster created it but lost its record, else None."""
-    if not names.is_lan_bridge(card.alias):
+def unrecorded_bridge_id(tables: Tables, nic: Nic) -> bytes | None:
+    """Return the id of the LAN bridge ``nic`` if this cluster created it but lost its record, else None."""
+    if not names.is_lan_bridge(nic.alias):
         return None
-    bridge_id = names.alias_network(card.alias, tables.mark)
+    bridge_id = names.alias_network(nic.alias, tables.mark)
     return None if bridge_id in tables.bridges else bridge_id
 
 
-async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeState:
+async def _rebuild_record(cluster: Cluster, bridge_id: bytes, nic: Nic) -> BridgeState:
     """Rebuild a bridge's record, leaving the device untouched because it carries the host's addresses.
 
     The NIC that shares the bridge's MAC is recorded as its port. If that NIC is later removed from the
     bridge, all of the bridge's addresses and routes move to the NIC.
     """
-    ports = [await brief(cluster.reconciler, cluster.kernel, name) for name in card.ports]
+    ports = [await read_nic_basics(cluster.reconciler, cluster.kernel, name) for name in nic.ports]
     kept = tuple(
-        BridgePort(port.name, port.mac, cluster.boot_id, port.index, card.index, moved_ms=boottime_ms())
+        BridgePort(port.name, port.mac, cluster.boot_id, port.index, nic.index, moved_ms=boottime_ms())
         for port in ports
-        if port.mac == card.mac
+        if port.mac == nic.mac
     )
-    await save(cluster, bridge_id, Bridge(card.name, card.mac, cluster.clock.wall_ms(), kept))
+    await save(cluster, bridge_id, Bridge(nic.name, nic.mac, cluster.clock.wall_ms(), kept))
     await cluster.reconciler.settled()
-    log.info("existing bridge adopted", bridge=card.name, ports=[port.name for port in kept])
-    return await found(cluster, bridge_id)
+    log.info("existing bridge adopted", bridge=nic.name, ports=[port.name for port in kept])
+    return await current_state(cluster, bridge_id)
 
 
-async def owner_of(card: Nic) -> Owner | None:
+async def owner_of(nic: Nic) -> Owner | None:
     """Return the network manager that manages a device, or None."""
-    return await trio.to_thread.run_sync(managers.owner, card)
+    return await trio.to_thread.run_sync(managers.owner, nic)
 
 
-def taken(tables: Tables, card: Nic, owner: Owner | None) -> Conflict:
-    """Return the error for a requested bridge name that the device ``card`` already has, naming its owner."""
-    what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a NIC"
-    if unrecorded(tables, card) is not None:
+def name_taken_error(tables: Tables, nic: Nic, owner: Owner | None) -> Conflict:
+    """Return the error for a requested bridge name that the device ``nic`` already has, naming its owner."""
+    what = "a bridge" if nic.kind == "bridge" else f"a {nic.kind} device" if nic.kind else "a NIC"
+    if unrecorded_bridge_id(tables, nic) is not None:
         return Conflict(
-            f"{card.name} is a bridge that meshd created but no longer has a record of; it was left alone",
-            f"{shell.meshctl('bridge', 'create', card.name)} adopts it again, "
-            "with its port and its addresses",
+            f"{nic.name} is a bridge that meshd created but no longer has a record of; it was left alone",
+            f"{shell.meshctl('bridge', 'create', nic.name)} adopts it again, with its port and its addresses",
         )
-    if names.is_lan_bridge(card.alias):
+    if names.is_lan_bridge(nic.alias):
         return Conflict(
-            f"{card.name} is a bridge that another cluster's meshd created; it was left alone",
-            f"if that cluster is gone, `{shell.command('ip', 'link', 'set', card.name, 'alias', '')}` makes "
+            f"{nic.name} is a bridge that another cluster's meshd created; it was left alone",
+            f"if that cluster is gone, `{shell.command('ip', 'link', 'set', nic.name, 'alias', '')}` makes "
             "it an ordinary host bridge",
         )
-    whose = f"; {advice.told(owner, card.name)}" if owner and not owner.watches else ""
+    whose = f"; {advice.describe_owner(owner, nic.name)}" if owner and not owner.watches else ""
     return Conflict(
-        f"{card.name} exists on this host: {what} that meshd does not manage; it was left alone{whose}",
+        f"{nic.name} exists on this host: {what} that meshd does not manage; it was left alone{whose}",
         "choose another name",
     )
 
 
 async def remove(cluster: Cluster, name: str) -> None:
     """Remove a bridge without ports. Raises NotFound, Conflict, Unavailable, KernelError."""
-    async with cluster.locks.bridging:
-        card = await look(cluster, name)
-        name = card.name
+    async with cluster.locks.lan_bridge_lock:
+        nic = await read_nic(cluster, name)
+        name = nic.name
         try:
             bridge_id, bridge = await find(cluster, name)
         except NotFound:
-            if card.missing:
+            if nic.missing:
                 raise
-            what = taken(cluster, card, await owner_of(card)).what
+            what = name_taken_error(cluster, nic, await owner_of(nic)).what
             raise Conflict(what, "meshctl bridge ls lists the bridges that meshd manages") from None
-        ports = sorted({port.name for port in bridge.ports} | {*card.ports})
+        ports = sorted({port.name for port in bridge.ports} | {*nic.ports})
         if ports:
             own = next((port.name for port in bridge.ports), None)
             hint = f"ip link set {quote(ports[0])} nomaster"
             if own:
                 hint = f"meshctl bridge port rm {quote(name)} {quote(own)}"
             raise Conflict(f"bridge {name} has ports: {', '.join(ports)}; nothing was changed", hint)
-        if using := await lan.users(cluster, name):
+        if using := await lan.networks_on_parent(cluster, name):
             what = f"bridge {name} is the parent of endpoints of {', '.join(using)}; nothing was changed"
             raise Conflict(what, "detach them first")
         dependent = cluster.kernel.bridging.dependent
-        if not card.missing and (upper := await cluster.reconciler.in_kernel_thread(dependent, card.index)):
+        if not nic.missing and (upper := await cluster.reconciler.in_kernel_thread(dependent, nic.index)):
             what = f"bridge {name} is the parent of {upper}; nothing was changed"
             raise Conflict(what, "remove that device first: it would be deleted with the bridge")
         await forget(cluster.writer, bridge_id)
@@ -194,18 +193,18 @@ async def remove(cluster: Cluster, name: str) -> None:
     log.info("bridge removed", bridge=name)
 
 
-async def every(cluster: Cluster) -> list[BridgeState]:
+async def list_all(cluster: Cluster) -> list[BridgeState]:
     """List the bridges by name, skipping any that is removed meanwhile. Raises KernelError."""
     ids = sorted(cluster.bridges, key=lambda bridge_id: cluster.bridges[bridge_id].name)
-    return [await found(cluster, bridge_id) for bridge_id in ids if bridge_id in cluster.bridges]
+    return [await current_state(cluster, bridge_id) for bridge_id in ids if bridge_id in cluster.bridges]
 
 
-async def found(cluster: Cluster, bridge_id: bytes) -> BridgeState:
+async def current_state(cluster: Cluster, bridge_id: bytes) -> BridgeState:
     """Return a bridge's record with the current state of its device. Raises KernelError."""
     bridge = cluster.bridges[bridge_id]
-    card = await look(cluster, bridge.name)
+    nic = await read_nic(cluster, bridge.name)
     ours = {port.name for port in bridge.ports}
-    return BridgeState(bridge_id, bridge, card, tuple(port for port in card.ports if port not in ours))
+    return BridgeState(bridge_id, bridge, nic, tuple(port for port in nic.ports if port not in ours))
 
 
 async def save(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
@@ -222,7 +221,7 @@ async def forget(writer: RecordWriter, bridge_id: bytes) -> None:
 
 def port_state(found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
     """Return a bridge port's state and, if it is unconfirmed, the seconds until it is rolled back."""
-    if port.name not in found_.card.ports:
+    if port.name not in found_.nic.ports:
         return "missing", None
     if not port.deadline_ms:
         return "up", None

@@ -12,7 +12,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm
 from meshd.bridges import ports
-from meshd.bridges.bridges import boottime_ms, brief, publish, save
+from meshd.bridges.bridges import boottime_ms, publish, read_nic_basics, save
 from meshd.config import RECONCILE_S
 from meshd.errors import MeshdError
 from meshd.kernel.namespace import Namespace
@@ -38,7 +38,7 @@ class PortKeeper:
         self._cluster = cluster
         self._wake = trio.Event()
         # For each NIC, the earliest time of its next repair and its current backoff.
-        self._waits: dict[str, tuple[float, float]] = {}
+        self._backoff: dict[str, tuple[float, float]] = {}
 
     def changed(self) -> None:
         """Schedule a check of the LAN bridges' ports, because a device or address has changed."""
@@ -48,72 +48,72 @@ class PortKeeper:
         """Check the LAN bridges' ports now, after every change and every RECONCILE_S, until cancelled."""
         while True:
             self._wake = trio.Event()
-            await self.look()
+            await self.check_ports()
             now = trio.current_time()
-            due = min([at for at, _ in self._waits.values() if at > now], default=now + RECONCILE_S)
+            due = min([at for at, _ in self._backoff.values() if at > now], default=now + RECONCILE_S)
             await trio.sleep(REST_S)
             with trio.move_on_at(min(due, now + RECONCILE_S)):
                 await self._wake.wait()
 
-    async def look(self) -> None:
+    async def check_ports(self) -> None:
         """Check and repair every port of every LAN bridge once."""
         for bridge_id, bridge in [*self._cluster.bridges.items()]:
             for port in bridge.ports:
                 try:
-                    await self._look(bridge_id, port.name)
+                    await self._check_port(bridge_id, port.name)
                 except MeshdError as error:
                     log.warning("bridge port", port=port.name, error=error.what, seldom=True)
                     broken = ports.port_alarm(port.name)
                     self._cluster.alarms.report(broken(f"bridge port {port.name}: {error.what}"))
 
-    async def _look(self, bridge_id: bytes, name: str) -> None:
+    async def _check_port(self, bridge_id: bytes, name: str) -> None:
         cluster = self._cluster
-        async with cluster.locks.bridging:
+        async with cluster.locks.lan_bridge_lock:
             bridge = cluster.bridges.get(bridge_id)
             port = next((port for port in bridge.ports if port.name == name), None) if bridge else None
             if bridge is None or port is None:
                 return
-            card, device = (
-                await brief(cluster.reconciler, cluster.kernel, name),
-                await brief(cluster.reconciler, cluster.kernel, bridge.name),
+            nic, device = (
+                await read_nic_basics(cluster.reconciler, cluster.kernel, name),
+                await read_nic_basics(cluster.reconciler, cluster.kernel, bridge.name),
             )
-            out = card.master != bridge.name
-            if port.deadline_ms and not card.missing and (out or device.missing):
-                await ports.go_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
+            out = nic.master != bridge.name
+            if port.deadline_ms and not nic.missing and (out or device.missing):
+                await ports.roll_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
                 return
-            if wrong(bridge, card) and not port.deadline_ms:
-                cluster.alarms.report(_alarm(bridge, name, card))
-            if card.missing or device.missing or (out and card.master):
+            if why_not_in_bridge(bridge, nic) and not port.deadline_ms:
+                cluster.alarms.report(_alarm(bridge, name, nic))
+            if nic.missing or device.missing or (out and nic.master):
                 return
-            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, card.index)
+            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, nic.index)
             if not out and not had.count:
                 cluster.alarms.clear(ports.port_alarm(name))
                 return
             if self._may_repair(name):
-                await self._join(bridge_id, bridge, port, card, device)
+                await self._join(bridge_id, bridge, port, nic, device)
 
     def _may_repair(self, name: str) -> bool:
         """Return whether a bridge port may be repaired now, and if so increase its backoff."""
         now = trio.current_time()
-        at, wait = self._waits.get(name, (0.0, 0.0))
+        at, wait = self._backoff.get(name, (0.0, 0.0))
         if now < at:
             return False
         first = not wait or now - at > BACKOFF_MAX_S
         wait = BACKOFF_S if first else min(2 * wait, BACKOFF_MAX_S)
-        self._waits[name] = now + wait, wait
+        self._backoff[name] = now + wait, wait
         return True
 
-    async def _join(self, bridge_id: bytes, bridge: Bridge, port: BridgePort, card: Nic, device: Nic) -> None:
+    async def _join(self, bridge_id: bytes, bridge: Bridge, port: BridgePort, nic: Nic, device: Nic) -> None:
         """Add a NIC to its bridge again. If the bridge was recreated, restore its addresses and routes."""
         cluster = self._cluster
         same_boot = port.boot_id == cluster.boot_id
         lost = same_boot and port.bridge_index != device.index
         now = boottime_ms()
         joined = msgspec.structs.replace(
-            port, boot_id=cluster.boot_id, index=card.index, bridge_index=device.index
+            port, boot_id=cluster.boot_id, index=nic.index, bridge_index=device.index
         )
         if not same_boot:
-            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, card.index)
+            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, nic.index)
             before = await ports.device_configuration(cluster.reconciler, cluster.kernel, device.index)
             joined = msgspec.structs.replace(
                 joined, configuration=had.packed, before=before.packed, moved_ms=now
@@ -128,26 +128,26 @@ class PortKeeper:
         publish("bridge-port-repaired", cluster.events, bridge=bridge.name, port=port.name)
 
 
-def wrong(bridge: Bridge, card: Nic) -> str:
-    """Return why the NIC ``card`` is not in the bridge that it should be a port of, or "" if it is."""
-    if card.missing:
-        return f"{card.name}, a port of bridge {bridge.name}, does not exist on this host"
-    if card.master and card.master != bridge.name:
+def why_not_in_bridge(bridge: Bridge, nic: Nic) -> str:
+    """Return why the NIC ``nic`` is not in the bridge that it should be a port of, or "" if it is."""
+    if nic.missing:
+        return f"{nic.name}, a port of bridge {bridge.name}, does not exist on this host"
+    if nic.master and nic.master != bridge.name:
         return (
-            f"{card.name} should be a port of bridge {bridge.name}, "
-            f"but another program moved it to {card.master}"
+            f"{nic.name} should be a port of bridge {bridge.name}, "
+            f"but another program moved it to {nic.master}"
         )
-    return "" if card.master else f"{card.name} is currently not a port of bridge {bridge.name}"
+    return "" if nic.master else f"{nic.name} is currently not a port of bridge {bridge.name}"
 
 
-def _alarm(bridge: Bridge, name: str, card: Nic) -> Alarm:
+def _alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     """Describe the missing bridge port ``name``. A NIC in no bridge needs no remedy: meshd adds it."""
     hint = remedy = ""
-    if card.missing:
+    if nic.missing:
         hint, remedy = "plug it in, or run", shell.meshctl("bridge", "port", "rm", bridge.name, name)
-    elif card.master:
+    elif nic.master:
         hint, remedy = "stop that program, then", shell.command("ip", "link", "set", "dev", name, "nomaster")
-    return ports.port_alarm(name)(wrong(bridge, card), hint, remedy=remedy)
+    return ports.port_alarm(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
 
 
 async def findings(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> list[Finding]:
@@ -155,7 +155,7 @@ async def findings(tables: Tables, reconciler: Reconciler, kernel: Namespace) ->
     found = []
     for bridge in [*tables.bridges.values()]:
         for port in bridge.ports:
-            why = wrong(bridge, await brief(reconciler, kernel, port.name))
+            why = why_not_in_bridge(bridge, await read_nic_basics(reconciler, kernel, port.name))
             if why:
                 found.append(Finding("port", f"dev {port.name} master {bridge.name}", why))
     return found

@@ -22,18 +22,18 @@ NETDEV_FOLDERS = (
 )
 
 
-def owner(card: Nic, root: Path | None = None) -> Owner | None:
+def owner(nic: Nic, root: Path | None = None) -> Owner | None:
     """Return the network manager that manages a device, or None. Blocks."""
     root = root or ROOT
-    found = _network_manager(card, root)
+    found = _network_manager(nic, root)
     if found is None or found.watches:
-        found = managers.networkd(_read(root / f"run/systemd/netif/links/{card.index}")) or found
+        found = managers.networkd(_read(root / f"run/systemd/netif/links/{nic.index}")) or found
     return found or next(
-        (said for path, text in _interfaces(root) if (said := managers.ifupdown(text, path, card.name))), None
+        (said for path, text in _interfaces(root) if (said := managers.ifupdown(text, path, nic.name))), None
     )
 
 
-def maker(bridge: str, root: Path | None = None) -> Owner | None:
+def bridge_creator(bridge: str, root: Path | None = None) -> Owner | None:
     """Return the network manager that is configured to create a bridge with this name, or None. Blocks."""
     root = root or ROOT
     for folder in NETDEV_FOLDERS:
@@ -46,17 +46,17 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
     return None
 
 
-def _network_manager(card: Nic, root: Path) -> Owner | None:
+def _network_manager(nic: Nic, root: Path) -> Owner | None:
     """Return an Owner if NetworkManager manages or watches a device, otherwise None.
 
     NetworkManager *watches* a device that another program has configured, and generates a profile named after
     that device. Only root can read the profile, so this function just checks that it exists.
     """
-    found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{card.index}"))
+    found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{nic.index}"))
     if found is None:
         return None
     made = root / "run/NetworkManager/system-connections"
-    names = (f"{card.name}.nmconnection", f"{card.name}-{found.file}.nmconnection")
+    names = (f"{nic.name}.nmconnection", f"{nic.name}-{found.file}.nmconnection")
     return msgspec.structs.replace(found, watches=any((made / name).exists() for name in names))
 
 

@@ -16,7 +16,17 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.bridges.bridges import BridgeState, boottime_ms, find, found, look, owner_of, publish, save, taken
+from meshd.bridges.bridges import (
+    BridgeState,
+    boottime_ms,
+    current_state,
+    find,
+    name_taken_error,
+    owner_of,
+    publish,
+    read_nic,
+    save,
+)
 from meshd.endpoints import lan
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.kernel.namespace import Namespace
@@ -100,25 +110,23 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
             "allow enough time to check that the host is still reachable, "
             "but no more than you can wait for a rollback",
         )
-    async with cluster.locks.bridging:
-        bridge_id, bridge = await _named(cluster, request.bridge, request.interface, adding=True)
-        card = await look(cluster, request.interface)
-        if any(port.name == card.name for port in bridge.ports):
-            return AddedPort(await found(cluster, bridge_id), (), new=False)
+    async with cluster.locks.lan_bridge_lock:
+        bridge_id, bridge = await _find_bridge(cluster, request.bridge, request.interface, adding=True)
+        nic = await read_nic(cluster, request.interface)
+        if any(port.name == nic.name for port in bridge.ports):
+            return AddedPort(await current_state(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
             what = f"bridge {bridge.name} already has the maximum of {PORTS_MAX} interfaces"
             raise Conflict(f"{what}; nothing was changed", "remove one, or use another bridge")
-        device = await look(cluster, bridge.name)
-        await _check_may_join(cluster, card, device)
-        owner = await _managed(card, device)
-        told = [advice.at_boot(owner, device.name, card.name)] if owner is not None else []
-        port = await _port(
-            cluster, cluster.reconciler, cluster.kernel, card, device, request.confirm_within_s
-        )
-        had = await device_configuration(cluster.reconciler, cluster.kernel, card.index)
-        told += warnings(bridge, card.name, had, follows=owner is not None and owner.dhcp)
+        device = await read_nic(cluster, bridge.name)
+        await _check_may_join(cluster, nic, device)
+        owner = await _manager_of(nic, device)
+        told = [advice.boot_advice(owner, device.name, nic.name)] if owner is not None else []
+        port = await _port(cluster, cluster.reconciler, cluster.kernel, nic, device, request.confirm_within_s)
+        had = await device_configuration(cluster.reconciler, cluster.kernel, nic.index)
+        told += warnings(bridge, nic.name, had, follows=owner is not None and owner.dhcp)
         joined = msgspec.structs.replace(
-            bridge, mac=bridge.mac if bridge.ports else card.mac, ports=(*bridge.ports, port)
+            bridge, mac=bridge.mac if bridge.ports else nic.mac, ports=(*bridge.ports, port)
         )
         with trio.CancelScope(shield=True):  # finish the change even if the caller disconnects
             await save(cluster, bridge_id, joined)
@@ -128,15 +136,15 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
                 await save(cluster, bridge_id, bridge)
                 raise
         cluster.tasks.background(expire, cluster, bridge_id, port)
-        cluster.alarms.report(_waits(bridge.name, port))
+        cluster.alarms.report(_pending_alarm(bridge.name, port))
         within_s = request.confirm_within_s
         publish(
             "bridge-port-added", cluster.events, bridge=bridge.name, port=port.name, confirm_within_s=within_s
         )
-        return AddedPort(await found(cluster, bridge_id), tuple(told))
+        return AddedPort(await current_state(cluster, bridge_id), tuple(told))
 
 
-async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
+async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
     """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
     waiting = pending(cluster)
     if waiting is not None:
@@ -145,21 +153,24 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
             f"{max(0, waiting.left_s):.0f} s; nothing was changed",
             "meshctl bridge confirm, or wait",
         )
-    if using := await lan.users(cluster, card.name):
+    if using := await lan.networks_on_parent(cluster, nic.name):
         what = (
-            f"{card.name} cannot be a port of {device.name}: "
+            f"{nic.name} cannot be a port of {device.name}: "
             f"it is the parent of endpoints of {', '.join(using)}"
         )
         hint = f"detach them first, and recreate those networks with {shell.command('--parent', device.name)}"
         raise Conflict(f"{what}; nothing was changed", hint)
-    in_kernel_thread, sharing = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging.sharing
-    above = [] if card.missing else await in_kernel_thread(sharing, card.index)
-    rules.check_port(card, device.name, [*map(str, above)])
+    in_kernel_thread, sharing = (
+        cluster.reconciler.in_kernel_thread,
+        cluster.kernel.bridging.macvlans_and_ipvlans,
+    )
+    above = [] if nic.missing else await in_kernel_thread(sharing, nic.index)
+    rules.check_port(nic, device.name, [*map(str, above)])
     if device.missing:
         raise Unavailable(f"bridge {device.name} is being recreated; nothing was changed", "try again")
 
 
-async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:
+async def _find_bridge(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:
     """Find the LAN bridge ``name``, in order to add or remove the NIC ``interface``.
 
     Raises NotFound, or Conflict naming the owner if the bridge is not meshd's.
@@ -167,40 +178,40 @@ async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -
     try:
         return await find(cluster, name)
     except NotFound:
-        card = await look(cluster, name)
-        if card.missing or card.kind != "bridge":
+        nic = await read_nic(cluster, name)
+        if nic.missing or nic.kind != "bridge":
             raise
-        owner = await owner_of(card)
+        owner = await owner_of(nic)
         owner = None if owner is not None and owner.watches else owner
-        what = taken(cluster, card, owner).what
+        what = name_taken_error(cluster, nic, owner).what
         if not adding:
             raise Conflict(what, advice.take_port_out(owner, name, interface)) from None
-        if interface in card.ports:
+        if interface in nic.ports:
             raise Conflict(f"{what}; {interface} is already one of its ports") from None
-        raise _refusal(what, advice.add_port_there(owner, name, interface)) from None
+        raise _conflict_error(what, advice.add_port_there(owner, name, interface)) from None
 
 
-def _refusal(what: str, remedy: Sequence[str]) -> Conflict:
+def _conflict_error(what: str, remedy: Sequence[str]) -> Conflict:
     """Build a Conflict. ``remedy[0]`` is its hint; the rest are commands or configuration lines to copy."""
     return Conflict(what, remedy[0], lines=remedy[1:])
 
 
-async def _managed(card: Nic, device: Nic) -> advice.Owner | None:
+async def _manager_of(nic: Nic, device: Nic) -> advice.Owner | None:
     """Return the network manager that manages the NIC, if any.
 
     Raises Conflict if a manager would undo meshd's changes to the NIC or the bridge.
     """
-    owner, other = await owner_of(card), await owner_of(device)
+    owner, other = await owner_of(nic), await owner_of(device)
     if owner is not None and owner.watches:
-        would = f"watches {card.name}, and would reconfigure it once it leaves {device.name}"
-        remedy = advice.keep_off(owner, device.name, card.name)
-        raise _refusal(f"{owner.program} {would}; nothing was changed", remedy)
+        would = f"watches {nic.name}, and would reconfigure it once it leaves {device.name}"
+        remedy = advice.unmanage_commands(owner, device.name, nic.name)
+        raise _conflict_error(f"{owner.program} {would}; nothing was changed", remedy)
     if owner is not None and owner.program in advice.KEEPS_AT_IT:
-        what = f"{advice.told(owner, card.name)} and would undo meshd's changes; nothing was changed"
-        raise _refusal(what, advice.have_it_make(owner, device.name, card.name, text_mac(card.mac)))
+        what = f"{advice.describe_owner(owner, nic.name)} and would undo meshd's changes; nothing was changed"
+        raise _conflict_error(what, advice.have_it_make(owner, device.name, nic.name, text_mac(nic.mac)))
     if other is not None and other.program in advice.KEEPS_AT_IT and not other.watches:
-        what = f"{advice.told(other, device.name)} too; nothing was changed"
-        raise _refusal(what, advice.keep_off(other, device.name))
+        what = f"{advice.describe_owner(other, device.name)} too; nothing was changed"
+        raise _conflict_error(what, advice.unmanage_commands(other, device.name))
     return owner
 
 
@@ -212,56 +223,54 @@ async def device_configuration(
 
 
 async def _port(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, card: Nic, device: Nic, confirm_within_s: float
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, nic: Nic, device: Nic, confirm_within_s: float
 ) -> BridgePort:
     """Build a new bridge port's record, including the current configuration of the NIC and the bridge.
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
-    had = await device_configuration(reconciler, kernel, card.index)
+    had = await device_configuration(reconciler, kernel, nic.index)
     before = await device_configuration(reconciler, kernel, device.index)
     if not had.fits:
         raise Conflict(
-            f"{card.name} has {had.count} addresses and routes, too many to move in one step; "
+            f"{nic.name} has {had.count} addresses and routes, too many to move in one step; "
             "nothing was changed",
             "if a routing daemon installed the routes, withdraw them first: "
             "it will reinstall them on the bridge",
         )
     if had.advertised and not device.accept_ra:
         raise Conflict(
-            f"{card.name} gets its IPv6 default route or addresses from router advertisements, "
+            f"{nic.name} gets its IPv6 default route or addresses from router advertisements, "
             f"which {device.name} would ignore, so they would expire; nothing was changed",
             f"sysctl -w net.ipv6.conf.{quote(device.name)}.accept_ra=2, and the same line in /etc/sysctl.d",
         )
     now = boottime_ms()
     return BridgePort(
-        card.name, card.mac, tables.boot_id, card.index, device.index,
+        nic.name, nic.mac, tables.boot_id, nic.index, device.index,
         deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed,
         before=before.packed,
     )  # fmt: skip
 
 
-def warnings(
-    bridge: Bridge, card: str, had: rules.DeviceConfiguration, *, follows: bool = False
-) -> list[str]:
+def warnings(bridge: Bridge, nic: str, had: rules.DeviceConfiguration, *, follows: bool = False) -> list[str]:
     """Return one-line warnings for the operator about a NIC that was just added to a bridge.
 
     ``follows`` is true if the NIC's DHCP client is known to move to the bridge by itself.
     """
     told = [
-        f"a DHCP client manages {ip} on {card}: move the client to {bridge.name} before the lease expires"
+        f"a DHCP client manages {ip} on {nic}: move the client to {bridge.name} before the lease expires"
         for ip in had.leased
         if not follows
     ]
     if had.count:
         told.append(
-            f"firewall and ip rules, sysctls and sockets that name {card} do not apply to {bridge.name}, "
+            f"firewall and ip rules, sysctls and sockets that name {nic} do not apply to {bridge.name}, "
             "where packets now arrive"
         )
     if bridge.ports:
         others = ", ".join(port.name for port in bridge.ports)
         told.append(
-            f"if {card} and {others} are connected to the same switch, they form a loop: "
+            f"if {nic} and {others} are connected to the same switch, they form a loop: "
             f"{bridge.name} runs no spanning tree"
         )
     return told
@@ -274,7 +283,7 @@ def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes 
     ``mac`` is the bridge's MAC afterwards, if it differs from the recorded one.
     """
     return Move(
-        card=port.name,
+        nic=port.name,
         bridge=bridge.name,
         mac=mac or bridge.mac,
         index=port.index,
@@ -291,7 +300,7 @@ def port_alarm(name: str) -> AlarmKind:
     return AlarmKind(f"bridge-port {name}", check="bridges")
 
 
-def _waits(bridge: str, port: BridgePort) -> Alarm:
+def _pending_alarm(bridge: str, port: BridgePort) -> Alarm:
     return WAITS(
         f"{port.name} will be removed from bridge {bridge} unless the change is confirmed",
         remedy="meshctl bridge confirm",
@@ -303,10 +312,10 @@ async def confirm(cluster: Cluster) -> BridgeState:
 
     Raises Conflict if there is no such port or its deadline has passed, and Unavailable.
     """
-    async with cluster.locks.bridging:
+    async with cluster.locks.lan_bridge_lock:
         waiting = pending(cluster)
         if waiting is None:
-            return await found(cluster, _confirmed_last(cluster, cluster.events))
+            return await current_state(cluster, _confirmed_last(cluster, cluster.events))
         if waiting.left_s <= 0:
             raise Conflict(
                 f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
@@ -315,7 +324,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
         await save(cluster, waiting.id, with_port(waiting.bridge, kept))
         cluster.alarms.clear(WAITS)
         publish("bridge-port-confirmed", cluster.events, bridge=waiting.bridge.name, port=kept.name)
-        return await found(cluster, waiting.id)
+        return await current_state(cluster, waiting.id)
 
 
 def _confirmed_last(tables: Tables, events: EventBus) -> bytes:
@@ -327,7 +336,7 @@ def _confirmed_last(tables: Tables, events: EventBus) -> bytes:
         (port.moved_ms, bridge_id) for bridge_id, bridge in tables.bridges.items() for port in bridge.ports
     ]
     decided = ("bridge-port-confirmed", "bridge-port-reverted")
-    last = next((e for e in reversed(events.kept()) if e["kind"] in decided), None)
+    last = next((e for e in reversed(events.recent()) if e["kind"] in decided), None)
     if last is not None and last["kind"] == "bridge-port-reverted":
         what = f"{last['port']} was removed from {last['bridge']}: {last['why']}"
         raise Conflict(
@@ -351,27 +360,27 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
 
     Raises NotFound, Conflict, Unavailable, KernelError.
     """
-    async with cluster.locks.bridging:
-        bridge_id, bridge = await _named(cluster, name, interface, adding=False)
+    async with cluster.locks.lan_bridge_lock:
+        bridge_id, bridge = await _find_bridge(cluster, name, interface, adding=False)
         # ``interface`` may be an alternative name (altname) of the NIC
         if all(port.name != interface for port in bridge.ports):
-            interface = (await look(cluster, interface)).name
+            interface = (await read_nic(cluster, interface)).name
         port = next((port for port in bridge.ports if port.name == interface), None)
         if port is None:
-            device = await look(cluster, name)
+            device = await read_nic(cluster, name)
             if interface in device.ports:
                 raise Conflict(
                     f"{interface} is a port of {name} that meshd did not add; nothing was changed",
                     f"ip link set {quote(interface)} nomaster",
                 )
             raise NotFound(f"{interface[:64]} is not a port of {name}", "meshctl bridge ls lists them")
-        refused = await _take_out(cluster, bridge_id, port, strict=not port.deadline_ms)
+        refused = await _remove_port(cluster, bridge_id, port, strict=not port.deadline_ms)
         if refused:
             raise refused[0]
         publish("bridge-port-removed", cluster.events, bridge=bridge.name, port=interface)
 
 
-async def _take_out(
+async def _remove_port(
     cluster: Cluster, bridge_id: bytes, port: BridgePort, *, strict: bool = False
 ) -> Sequence[KernelError]:
     """Take a NIC out of its bridge, delete the port's record, and return any errors from the kernel.
@@ -383,8 +392,8 @@ async def _take_out(
     bridge = cluster.bridges[bridge_id]
     left = tuple(other for other in bridge.ports if other.name != port.name)
     mac = bridge.mac if bridge.mac != port.mac else left[0].mac if left else names.lan_bridge_mac(bridge_id)
-    card = await look(cluster, port.name)
-    restore = bool(port.deadline_ms) or (card.master != bridge.name and port.boot_id == cluster.boot_id)
+    nic = await read_nic(cluster, port.name)
+    restore = bool(port.deadline_ms) or (nic.master != bridge.name and port.boot_id == cluster.boot_id)
     kernel, bridging = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging
     with trio.CancelScope(shield=True):
         undone = port.deadline_ms and port.boot_id != cluster.boot_id
@@ -411,8 +420,8 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
     """Roll back an unconfirmed bridge port, retrying until that succeeds."""
     while True:
         try:
-            async with cluster.locks.bridging:
-                await go_back(cluster, bridge_id, port, why)
+            async with cluster.locks.lan_bridge_lock:
+                await roll_back(cluster, bridge_id, port, why)
             return
         except MeshdError as error:
             summary = f"cannot remove {port.name} from its bridge to roll back the change: {error.what}"
@@ -420,7 +429,7 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
             await trio.sleep(REVERT_RETRY_S)
 
 
-async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
+async def roll_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
     """Roll back a bridge port unless it was confirmed or removed. Call with ``locks.bridging`` held.
 
     Raises Unavailable or KernelError, after which the call can be retried.
@@ -429,7 +438,7 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
     ports = bridge.ports if bridge is not None else ()
     if not any(p.name == port.name and p.deadline_ms == port.deadline_ms for p in ports):
         return
-    refused = await _take_out(cluster, bridge_id, port)
+    refused = await _remove_port(cluster, bridge_id, port)
     if refused:
         told = "; ".join(error.what for error in refused[:REFUSED_NAMED])
         summary = f"{port.name} left its bridge, but its configuration was not fully restored: {told}"
@@ -456,11 +465,11 @@ async def recover(cluster: Cluster) -> None:
     if waiting is None:
         return
     port = waiting.port
-    card = await look(cluster, port.name)
+    nic = await read_nic(cluster, port.name)
     if port.boot_id != cluster.boot_id:
         why = "the host was restarted before the change was confirmed"
-    elif waiting.left_s > 0 and card.master == waiting.bridge.name:
-        cluster.alarms.report(_waits(waiting.bridge.name, port))
+    elif waiting.left_s > 0 and nic.master == waiting.bridge.name:
+        cluster.alarms.report(_pending_alarm(waiting.bridge.name, port))
         cluster.tasks.background(expire, cluster, waiting.id, port)
         return
     elif waiting.left_s <= 0:
@@ -468,7 +477,7 @@ async def recover(cluster: Cluster) -> None:
     else:
         why = "the daemon exited while the port was being added"
     try:
-        await go_back(cluster, waiting.id, port, why)
+        await roll_back(cluster, waiting.id, port, why)
     except MeshdError:
         cluster.tasks.background(revert, cluster, waiting.id, port, why)
 

@@ -3,7 +3,7 @@
 from meshd.bridges import bridges, views
 from meshd.bridges import ports as bridgeports
 from meshd.bridges.views import BridgePortAdded, BridgeShape
-from meshd.http.route import NOTHING, REMOVED, Call, EmptyShape, Made, Query, RemovedShape, Route
+from meshd.http.route import NOTHING, REMOVED, Call, CreateResult, EmptyShape, Query, RemovedShape, Route
 from meshd.runtime.cluster import Cluster
 
 BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required=True)
@@ -11,13 +11,15 @@ BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required
 
 async def _list_bridges(cluster: Cluster, call: Call) -> list[BridgeShape]:
     """List this host's LAN bridges."""
-    return [views.bridge(found) for found in await bridges.every(cluster)]
+    return [views.bridge(found) for found in await bridges.list_all(cluster)]
 
 
-async def _create_bridge(cluster: Cluster, call: Call, body: bridges.BridgeRequest) -> Made[BridgeShape]:
+async def _create_bridge(
+    cluster: Cluster, call: Call, body: bridges.BridgeRequest
+) -> CreateResult[BridgeShape]:
     """Create a LAN bridge on this host."""
     found, new = await bridges.create(cluster, body)
-    return Made(views.bridge(found), new)
+    return CreateResult(views.bridge(found), new)
 
 
 async def _remove_bridge(cluster: Cluster, call: Call) -> RemovedShape:
@@ -28,12 +30,12 @@ async def _remove_bridge(cluster: Cluster, call: Call) -> RemovedShape:
 
 async def _add_bridge_port(
     cluster: Cluster, call: Call, body: bridgeports.PortRequest
-) -> Made[BridgePortAdded]:
+) -> CreateResult[BridgePortAdded]:
     """Move an interface, with its addresses and routes, into a LAN bridge.
 
     The change is rolled back unless it is confirmed in time."""
     added = await bridgeports.add(cluster, body)
-    return Made(views.port_added(added), added.new)
+    return CreateResult(views.port_added(added), added.new)
 
 
 async def _confirm_bridge_port(cluster: Cluster, call: Call, body: EmptyShape = NOTHING) -> BridgeShape:

@@ -45,13 +45,13 @@ class BridgePortAdded(BridgeShape, frozen=True):
 
 def bridge(found: BridgeState) -> BridgeShape:
     """Describe a LAN bridge."""
-    card = found.card
+    nic = found.nic
     return BridgeShape(
         name=found.bridge.name,
         id=text_id(found.id),
-        state="missing" if card.missing else "up" if card.up else "down",
-        mac=text_mac(card.mac or found.bridge.mac),
-        mtu=card.mtu,
+        state="missing" if nic.missing else "up" if nic.up else "down",
+        mac=text_mac(nic.mac or found.bridge.mac),
+        mtu=nic.mtu,
         ports=[BridgePortShape(port.name, *bridges.port_state(found, port)) for port in found.bridge.ports],
         others=list(found.others),
         created=found.bridge.created_ms / 1000,

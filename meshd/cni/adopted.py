@@ -10,7 +10,7 @@ import msgspec
 from meshd.cni.config import Config
 from meshd.cni.records import CniCall
 from meshd.endpoints.adoption import Adoption
-from meshd.endpoints.records import following
+from meshd.endpoints.records import next_version
 from meshd.errors import MeshdError
 from meshd.kernel.devices import inside
 from meshd.kernel.namespace import Namespace
@@ -68,7 +68,7 @@ async def claim(
     An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
     is the path of the container's network namespace. Raises Unavailable (disk).
     """
-    seen = inside.seen(call.link, call.addresses, call.routes)
+    seen = inside.parse_state(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
     for id_ in unclaimed(tables, locks, config):
         endpoint, item = tables.endpoints[id_], tables.store.get(Kind.ATTACHMENT, id_)
@@ -76,5 +76,5 @@ async def claim(
             claimed = msgspec.structs.replace(
                 tables.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
             )
-            await writer.commit([following(tables, writer, item, claimed)])
+            await writer.commit([next_version(tables, writer, item, claimed)])
             return

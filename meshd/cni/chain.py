@@ -25,7 +25,7 @@ class _List(msgspec.Struct, frozen=True):
     plugins: tuple[_Plugin, ...] = ()
 
 
-async def make_room(reconciler: Reconciler, tasks: Tasks, configuration: str, port: str) -> None:
+async def exempt_for_bandwidth(reconciler: Reconciler, tasks: Tasks, configuration: str, port: str) -> None:
     """Keep the barrier off a new bridge port for a moment, if the ``bandwidth`` plugin may run next."""
 
     async def resume() -> None:
@@ -33,16 +33,16 @@ async def make_room(reconciler: Reconciler, tasks: Tasks, configuration: str, po
             await trio.sleep(CHAIN_S)
         finally:
             with trio.CancelScope(shield=True):
-                await reconciler.spare(port, False)
+                await reconciler.exempt_from_barrier(port, False)
 
-    if reconciler.has_barrier and await trio.to_thread.run_sync(may_limit, configuration):
+    if reconciler.has_barrier and await trio.to_thread.run_sync(may_use_bandwidth, configuration):
         try:
-            await reconciler.spare(port, True)
+            await reconciler.exempt_from_barrier(port, True)
         finally:
             tasks.background(resume)
 
 
-def may_limit(configuration: str) -> bool:
+def may_use_bandwidth(configuration: str) -> bool:
     """Return whether a configuration list has the ``bandwidth`` plugin, or may have it but is unreadable."""
     for folder in map(Path, CONF_DIRS):
         try:

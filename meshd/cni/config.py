@@ -168,37 +168,37 @@ def read_config(text: bytes, command: str) -> Config:
         raise CniRefusal(Code.DECODING, "the network configuration is not a JSON object")
     version = VERSIONS[0] if raw.get("cniVersion", "") == "" else raw["cniVersion"]
     if version not in VERSIONS:
-        what = f"cniVersion: {shown(version)} is not one of {', '.join(VERSIONS)}"
+        what = f"cniVersion: {quoted(version)} is not one of {', '.join(VERSIONS)}"
         raise CniRefusal(Code.INCOMPATIBLE, what)
     if VERSIONS.index(version) < VERSIONS.index(SINCE.get(command, VERSIONS[0])):
         what = f"cniVersion: {version} has no {command}"
         raise CniRefusal(Code.INCOMPATIBLE, what, f"{SINCE[command]} has")
     name = raw.get("name")
     if not isinstance(name, str) or not CONTAINER_ID.fullmatch(name) or len(name) > NAME_MAX_CHARS:
-        raise CniRefusal(Code.INVALID, f"name: {shown(name)} is not the name of a network configuration")
+        raise CniRefusal(Code.INVALID, f"name: {quoted(name)} is not the name of a network configuration")
     network = raw.get("network", name)
     if not isinstance(network, str) or not network:
-        raise CniRefusal(Code.INVALID, f"network: {shown(network)} is not a valid network name")
+        raise CniRefusal(Code.INVALID, f"network: {quoted(network)} is not a valid network name")
     if command != "DEL":  # DEL must work even if the configuration has become invalid
-        _supported(raw)
+        _check_supported(raw)
     return Config(version, name, network, raw)
 
 
-def _supported(raw: Mapping[str, Any]) -> None:
+def _check_supported(raw: Mapping[str, Any]) -> None:
     """Refuse misspelt keys, and settings that meshd would silently ignore."""
     for key in _unknown_keys(raw):
-        what = f"{key[:SHOWN_CHARS]}: {shown(raw[key])}: meshd has no such key"
+        what = f"{key[:SHOWN_CHARS]}: {quoted(raw[key])}: meshd has no such key"
         if key.lower() in keys.NETWORK_SETTINGS:
             hint = "network settings belong to meshctl network create; the keys here are "
             raise CniRefusal(Code.UNSUPPORTED, what, hint + ", ".join(keys.WRITTEN_BY_OPERATORS))
-        if meant := keys.resembled(key, KEYS):
+        if meant := keys.misspelling_of(key, KEYS):
             raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     for key in _object(raw.get("capabilities"), "capabilities"):
-        if key not in keys.CAPABILITIES and (meant := keys.resembled(key, keys.CAPABILITIES)):
-            what = f"capabilities: meshd has no capability {shown(key)}"
+        if key not in keys.CAPABILITIES and (meant := keys.misspelling_of(key, keys.CAPABILITIES)):
+            what = f"capabilities: meshd has no capability {quoted(key)}"
             raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
-        what = f"ipam: {shown(raw['ipam'])}: the meshd network allocates the addresses"
+        what = f"ipam: {quoted(raw['ipam'])}: the meshd network allocates the addresses"
         raise CniRefusal(Code.UNSUPPORTED, what, "remove the ipam key")
     if raw.get("ipMasq") is False:
         what = "ipMasq: false: masquerading is set when the network is created"
@@ -209,7 +209,7 @@ def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
     return [key for key in raw if key not in KEYS and not keys.is_extension(key)]
 
 
-def shown(value: object) -> str:
+def quoted(value: object) -> str:
     """Format an input value for an error message, truncating it if it is long."""
     text = repr(value) if isinstance(value, str) else msgspec.json.encode(value).decode()
     return text if len(text) <= SHOWN_CHARS else text[:SHOWN_CHARS] + "..."
@@ -219,7 +219,7 @@ def container(environment: Mapping[str, str]) -> str:
     """Return CNI_CONTAINERID. Raises CniRefusal."""
     found = environment.get("CNI_CONTAINERID", "")
     if not CONTAINER_ID.fullmatch(found) or len(found) > NAME_MAX_CHARS:
-        raise CniRefusal(Code.ENVIRONMENT, f"CNI_CONTAINERID: {shown(found)} is not a valid container id")
+        raise CniRefusal(Code.ENVIRONMENT, f"CNI_CONTAINERID: {quoted(found)} is not a valid container id")
     return found
 
 
@@ -227,7 +227,7 @@ def ifname(environment: Mapping[str, str]) -> str:
     """Return CNI_IFNAME. Raises CniRefusal."""
     found = environment.get("CNI_IFNAME", "")
     if not IFNAME.fullmatch(found) or found in IFNAMES_TAKEN:
-        what = f"CNI_IFNAME: {shown(found)} cannot be an endpoint's interface"
+        what = f"CNI_IFNAME: {quoted(found)} cannot be an endpoint's interface"
         raise CniRefusal(Code.ENVIRONMENT, what, "use a name such as eth0")
     return found
 
@@ -241,7 +241,7 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     for pair in filter(None, environment.get("CNI_ARGS", "").split(";")):
         key, equals, value = pair.partition("=")
         if not equals or not key:
-            raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {shown(pair)} is not of the form KEY=VALUE")
+            raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {quoted(pair)} is not of the form KEY=VALUE")
         found[key.strip()] = value.strip()
     lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
     for key in found:
@@ -252,7 +252,7 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def wish(
+def parse_add(
     config: Config, args: Mapping[str, str], ifname: str, netns: Netns, container: str = ""
 ) -> AddRequest:
     """Parse an ADD request. Raises CniRefusal.
@@ -278,7 +278,7 @@ def wish(
         "network": config.network,
         "netns": netns,
         "ifname": ifname,
-        "name": names.fitted(task.label(mesos.NAME_LABEL)) if task.label(mesos.NAME_LABEL) else name,
+        "name": names.to_valid_name(task.label(mesos.NAME_LABEL)) if task.label(mesos.NAME_LABEL) else name,
         "aliases": tuple(dict.fromkeys(filter(names.is_name, aliases))),
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
@@ -291,26 +291,26 @@ def wish(
     return AddRequest(
         request=convert(request, AttachRequest, ""),
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
-        bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
+        bandwidth=convert(lower_keys(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
         netavark=podman,
         is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime groups aliases by network
         needs_ipv6=task.needs_ipv6,
-        warnings=(*_without_effect(config, runtime, aliases), *dropped),
+        warnings=(*_ignored_settings(config, runtime, aliases), *dropped),
     )
 
 
-def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
+def _ignored_settings(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each unsupported setting that meshd ignores instead of failing the ADD."""
     for alias in aliases:
         if not names.is_name(alias):
-            yield f"alias {shown(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
+            yield f"alias {quoted(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
     if runtime.get("netOutRules"):
         yield "netOutRules are not enforced: meshd does not restrict the container's outbound traffic"
     if unknown := _unknown_keys(config.raw):
-        yield f"these keys of the network configuration have no effect: {shown(unknown)}"
+        yield f"these keys of the network configuration have no effect: {quoted(unknown)}"
 
 
-def valid(config: Config) -> set[tuple[str, str]]:
+def valid_attachments(config: Config) -> set[tuple[str, str]]:
     """Return the attachments that GC must keep, as (container id, ifname).
 
     Raises CniRefusal if the list is missing, since GC would otherwise delete every endpoint. A null list
@@ -319,22 +319,22 @@ def valid(config: Config) -> set[tuple[str, str]]:
     if VALID not in config.raw:
         raise CniRefusal(Code.INVALID, f"{VALID}: missing; nothing was freed")
     said = config.raw[VALID]
-    found = convert([] if said is None else lower(said), tuple[ValidAttachment, ...], VALID)
+    found = convert([] if said is None else lower_keys(said), tuple[ValidAttachment, ...], VALID)
     return {(one.containerid, one.ifname) for one in found}
 
 
-def lower(value: Any) -> Any:
+def lower_keys(value: Any) -> Any:
     """Lower-case all keys recursively, and drop nulls, which Go writes for unset lists."""
     if isinstance(value, dict):
-        return {str(key).lower(): lower(inner) for key, inner in value.items() if inner is not None}
-    return [lower(inner) for inner in value] if isinstance(value, list) else value
+        return {str(key).lower(): lower_keys(inner) for key, inner in value.items() if inner is not None}
+    return [lower_keys(inner) for inner in value] if isinstance(value, list) else value
 
 
 def _object(value: object, where: str) -> Mapping[str, Any]:
     if value is None:
         return {}
     if not isinstance(value, dict):
-        raise CniRefusal(Code.INVALID, f"{where}: {shown(value)} is not an object")
+        raise CniRefusal(Code.INVALID, f"{where}: {quoted(value)} is not an object")
     return value
 
 
@@ -361,7 +361,7 @@ def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
 
 def _ports(said: object, where: str) -> list[str]:
     """Parse a list of port mappings into --publish arguments."""
-    mappings = [] if said is None else lower(said)
+    mappings = [] if said is None else lower_keys(said)
     for mapping in mappings if isinstance(mappings, list) else ():
         for key in ("host_port", "container_port", "host_ip"):
             if isinstance(mapping, dict) and key in mapping:
@@ -372,9 +372,9 @@ def _ports(said: object, where: str) -> list[str]:
 def _dns(static: object, runtime: object) -> Dns:
     """Return the DNS settings from runtimeConfig, or else from the configuration."""
     if runtime:
-        found = convert(lower(runtime), RuntimeDns, "runtimeConfig.dns")
+        found = convert(lower_keys(runtime), RuntimeDns, "runtimeConfig.dns")
         return Dns(nameservers=found.servers, search=found.searches, options=found.options)
-    return convert(lower(static or {}), Dns, "dns")
+    return convert(lower_keys(static or {}), Dns, "dns")
 
 
 def _address(text: str) -> str:
@@ -382,4 +382,4 @@ def _address(text: str) -> str:
     try:
         return str(ipaddress.ip_interface(text.strip()).ip)
     except ValueError:
-        raise CniRefusal(Code.INVALID, f"{shown(text)} is not an address") from None
+        raise CniRefusal(Code.INVALID, f"{quoted(text)} is not an address") from None

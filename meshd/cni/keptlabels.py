@@ -31,7 +31,7 @@ class KeptLabels:
     def save(self, labels: dict[str, str]) -> None:
         """Save the labels that podman has passed."""
         text = msgspec.json.encode(labels, order="sorted")
-        with files.refusals(self._folder):
+        with files.as_state_errors(self._folder):
             self._needed.unlink(missing_ok=True)
             if files.read(self._given) == text:
                 self._given.touch()
@@ -42,13 +42,13 @@ class KeptLabels:
 
     def refresh(self, labels: dict[str, str]) -> None:
         """Save the labels of a container that is being disconnected, unless they are the recalled ones."""
-        with files.refusals(self._folder):
+        with files.as_state_errors(self._folder):
             if not self._needed.exists():
                 self.save(labels)
 
     def recall(self) -> dict[str, str]:
         """Return the saved labels, or {} if the container never had any."""
-        with files.refusals(self._folder):
+        with files.as_state_errors(self._folder):
             if self._given.exists():
                 self._given.replace(self._needed)
                 files.sync_dir(self._folder)

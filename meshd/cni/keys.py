@@ -27,7 +27,7 @@ NETWORK_SETTINGS = frozenset((
 SIMILARITY = 0.8  # a key counts as a misspelling if up to about one letter in five is wrong
 
 
-def resembled(key: str, known: Iterable[str]) -> str | None:
+def misspelling_of(key: str, known: Iterable[str]) -> str | None:
     """Return the known key of which `key` is probably a misspelling."""
     by_lower = {each.lower(): each for each in known}
     typed = key.lower()

@@ -15,17 +15,17 @@ def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple
     pod, namespace = args.get("K8S_POD_NAME", ""), args.get("K8S_POD_NAMESPACE", "")
     # Recognise Kubernetes by the pod's UID, because podman 4 also sends a pod name and a namespace.
     if pod and namespace and args.get("K8S_POD_UID"):
-        return pods.full_name(_cleaned(pod), _cleaned(namespace)), ()
-    found = [fitted(name) for name in (pod, *_nomad_names(args)) if name]
+        return pods.full_name(_sanitise(pod), _sanitise(namespace)), ()
+    found = [to_valid_name(name) for name in (pod, *_nomad_names(args)) if name]
     if not found and len(container) <= NAME_MAX_CHARS and not RANDOM_ID.search(container):
         # `ctr run` passes the name that the user chose as the container id, after "default-".
-        found = [fitted(name) for name in (container.removeprefix("default-"),) if name]
+        found = [to_valid_name(name) for name in (container.removeprefix("default-"),) if name]
     return (found[0], tuple(found[1:])) if found else (None, ())
 
 
 def is_name(text: str) -> bool:
     """Return whether an endpoint can have this name or alias."""
-    return 0 < len(text) <= NAME_MAX_CHARS and _cleaned(text) == text
+    return 0 < len(text) <= NAME_MAX_CHARS and _sanitise(text) == text
 
 
 def _nomad_names(args: Mapping[str, str]) -> list[str]:
@@ -43,14 +43,14 @@ def _nomad_names(args: Mapping[str, str]) -> list[str]:
     return [name, f"{group}.{name}"] if group == job else [f"{group}.{name}", name]
 
 
-def _cleaned(text: str) -> str:
+def _sanitise(text: str) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]", "-", text).lstrip("_.-")
 
 
-def fitted(text: str) -> str:
+def to_valid_name(text: str) -> str:
     """Return `text` if it is a valid name. Otherwise clean it, shorten it and append its hash."""
     if is_name(text):
         return text
     digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
-    start = _cleaned(text)[: NAME_MAX_CHARS - len(digest) - 1]
+    start = _sanitise(text)[: NAME_MAX_CHARS - len(digest) - 1]
     return f"{start}-{digest}" if start else digest

@@ -23,13 +23,13 @@ from meshd.cni.context import CniContext
 from meshd.cni.keptlabels import KeptLabels
 from meshd.cni.records import CniCall
 from meshd.cni.requester import requester
-from meshd.cni.result import Configured, Interface, previous, result, says
+from meshd.cni.result import Configured, Interface, parse_result, previous_result, result
 from meshd.config import Settings
 from meshd.dns.server import Resolver
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
-from meshd.endpoints.kernel_errors import refusals
+from meshd.endpoints.kernel_errors import failures_of
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
 from meshd.endpoints.views import EndpointView
@@ -136,7 +136,7 @@ class Cni:
         if command == "DEL" and owner in self._adding:
             # A DEL means that the runtime has abandoned its running ADD for this interface.
             self._adding[owner].cancel()
-        async with self.cluster.locks.call(str(owner)):
+        async with self.cluster.locks.runtime_call_lock(str(owner)):
             if command == "DEL":
                 return await operation(self._ctx, call, config)
             with trio.CancelScope() as self._adding[owner]:
@@ -175,7 +175,7 @@ class Owner(NamedTuple):
         return "/".join(("cni", *self))
 
 
-def owned(tables: Tables) -> dict[Owner, EndpointId]:
+def cni_endpoints(tables: Tables) -> dict[Owner, EndpointId]:
     """Return this host's endpoints that CNI runtimes asked for."""
     named = ((id_, attachment.owner.split("/")) for id_, attachment in tables.attachments.items())
     return {Owner(*words[1:]): id_ for id_, words in named if words[0] == "cni" and len(words) == 4}
@@ -183,14 +183,14 @@ def owned(tables: Tables) -> dict[Owner, EndpointId]:
 
 def find(tables: Tables, owner: Owner) -> EndpointId | None:
     """Return the endpoint that the container runtime identifies by ``owner``, or None."""
-    return next(iter(tables.attachments.owned(str(owner))), None)
+    return next(iter(tables.attachments.of_owner(str(owner))), None)
 
 
 def _siblings(tables: Tables, owner: Owner, cookie: int) -> list[EndpointId]:
     """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
     return [
         id_
-        for id_ in tables.attachments.within(tables.boot_id, cookie)
+        for id_ in tables.attachments.in_namespace(tables.boot_id, cookie)
         if (name := tables.attachments[id_].owner) != str(owner)
         and name.split("/")[::2] == ["cni", owner.container]
     ]
@@ -226,12 +226,12 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
-    asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
-    previous(config)
+    asked = parse.parse_add(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
+    previous_result(config)
     if asked.netavark is not None:
         asked = await _with_kept_labels(cluster.settings, owner, asked)
-    seen = inside.seen(call.link, call.addresses, call.routes)
-    await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
+    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    await inherited.refresh(cluster, [*cluster.attachments.of_owner(str(owner))])
     there = find(cluster, owner)
     if there is not None and not await _is_here(
         cluster, cluster.reconciler, cluster.kernel, there, seen, call.cookie
@@ -241,7 +241,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         await detach(ctx.endpoint_ctx, there)
         there = None
     if there is None and seen.ifindex:
-        async with cluster.locks.place((call.cookie, owner.ifname)):  # wait for a detach in progress
+        async with cluster.locks.interface_lock((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
                 await clear_strays(cluster, cluster.reconciler, cluster.kernel, call.pid, owner.ifname)
         if call.turn == 1:
@@ -252,7 +252,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     _check_network(network, asked)
     wanted, warnings = await check(asked.request), [*asked.warnings]
     requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
-    if requested and (why := publish.unfit(network)) is not None:
+    if requested and (why := publish.unsupported_error(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
         warnings.append(f"ports are not published on this network: {why.what}")
@@ -275,7 +275,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             found = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
-            return records.whose(taken.inodes)
+            return records.ask_socket_owner(taken.inodes)
         raise
     if pods.is_primary(found.endpoint) and not is_kubernetes(network):
         warnings.append(f"network {network.name} was created without --kubernetes: Services can fail on it")
@@ -285,8 +285,10 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
         await ports.take_over(cluster, found.id, siblings, requested)
         if asked.netavark is None:
-            await chain.make_room(cluster.reconciler, cluster.tasks, config.name, found.attachment.host_if)
-        steps, given = _plumbing(cluster, ctx.resolver, call, found, seen, asked, former_ways)
+            await chain.exempt_for_bandwidth(
+                cluster.reconciler, cluster.tasks, config.name, found.attachment.host_if
+            )
+        steps, given = _configuration_steps(cluster, ctx.resolver, call, found, seen, asked, former_ways)
         return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:
         if found.created:
@@ -353,13 +355,13 @@ def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, boo
         return max(podman.metric, 1), False
     # If this network cannot publish the requested ports, make its default route secondary. Replies must leave
     # through the network that publishes them.
-    ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
+    ports_elsewhere = asked.request.published and publish.unsupported_error(networks.facts(found.network))
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
     return None if podman is None else routes.PODMAN_PRIMARY_METRIC, True
 
 
-def _plumbing(
+def _configuration_steps(
     cluster: Cluster,
     resolver: Resolver,
     call: CniCall,
@@ -398,14 +400,16 @@ def _plumbing(
     steps += routes.delete_stale_rules(former, plumb.ways)
     # Always set up source routing if this interface does not have the preferred default route. Even if it is
     # the only interface now, another with a better default route may be added later.
-    ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
+    ways = inside.source_routing_steps(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
     # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
     if not ways and asked.is_podman_4:
-        ways = inside.ways_out(plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True)
+        ways = inside.source_routing_steps(
+            plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True
+        )
     steps += ways
     limits = asked.bandwidth
     into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
-    steps += inside.shape(host_if, plumb.ifname, into, out)
+    steps += inside.rate_limit_steps(host_if, plumb.ifname, into, out)
     dns = asked.dns
     if plumb.name_server and not dns.nameservers:
         dns = msgspec.structs.replace(dns, nameservers=(plumb.name_server,))
@@ -437,18 +441,22 @@ async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
+def _endpoints_of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
     """Return the endpoints attached through this CNI configuration, by container id and interface name."""
-    return {(of.container, of.ifname): id_ for of, id_ in owned(tables).items() if of.network == config.name}
+    return {
+        (of.container, of.ifname): id_
+        for of, id_ in cni_endpoints(tables).items()
+        if of.network == config.name
+    }
 
 
 async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     # Parse in a thread, because the request may list 10,000 containers.
     cluster = ctx.cluster
-    kept = await trio.to_thread.run_sync(parse.valid, config)
+    kept = await trio.to_thread.run_sync(parse.valid_attachments, config)
     # If the runtime lists containers that this host has no record of, the records may have been restored from
     # a backup. An endpoint that looks stale may then serve a newer container.
-    unknown = kept - _of_config(cluster, config).keys()
+    unknown = kept - _endpoints_of_config(cluster, config).keys()
     spared = (
         await adopted.in_use_since_start(
             cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx.adoption
@@ -456,8 +464,12 @@ async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
         if unknown
         else set()
     )
-    # Call _of_config again, because endpoints may have changed while the kernel was being queried.
-    stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
+    # Call _endpoints_of_config again, because endpoints may have changed while the kernel was being queried.
+    stale = [
+        id_
+        for of, id_ in _endpoints_of_config(cluster, config).items()
+        if of not in kept and id_ not in spared
+    ]
     try:
         await detach_all_ahead(ctx.endpoint_ctx, stale)
     except MeshdError as error:
@@ -476,11 +488,13 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
     if id_ is None or id_ not in cluster.endpoints:
         place = owner.container, owner.ifname
-        other = next((one.network for one in owned(cluster) if (one.container, one.ifname) == place), None)
+        other = next(
+            (one.network for one in cni_endpoints(cluster) if (one.container, one.ifname) == place), None
+        )
         what = f"container {owner.container} has no endpoint {owner.ifname}"
         hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
         raise CniRefusal(Code.UNKNOWN_CONTAINER, what, hint)
-    if not previous(config):
+    if not previous_result(config):
         raise CniRefusal(Code.INVALID, "prevResult: missing; CHECK needs the result of ADD")
     attachment = cluster.attachments[id_]
     wrong = _differences(cluster, ctx.resolver, call, config, id_)
@@ -488,7 +502,7 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
         wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
     network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
-    wrong += [error.what for _, error in refusals(cluster.reconciler, network, attachment)]
+    wrong += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
     if wrong:
         raise CniRefusal(Code.DIFFERENT, "; ".join(wrong), "reattach the container")
     return records.done()
@@ -500,9 +514,9 @@ def _differences(
     """List the differences between an endpoint's record, its namespace and the result of ADD."""
     endpoint = cluster.endpoints[id_]
     shown = EndpointView(cluster, resolver).show(id_, endpoint)
-    seen = inside.seen(call.link, call.addresses, call.routes)
+    seen = inside.parse_state(call.link, call.addresses, call.routes)
     ifname = call.environment["CNI_IFNAME"]
-    mac, ips, defaults = says(previous(config), call.environment.get("CNI_NETNS", ""), ifname)
+    mac, ips, defaults = parse_result(previous_result(config), call.environment.get("CNI_NETNS", ""), ifname)
     network = cluster.networks.get(endpoint.network)
     # A MAC shared with the parent interface is not checked, because it may change at any time.
     own_mac = network is None or not shares_parents_mac(network)
@@ -547,7 +561,7 @@ async def _status(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
         raise CniRefusal(Code.UNAVAILABLE, error.what, error.hint) from None
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
-    for _, refused in refusals(cluster.reconciler, network, ANY_ENDPOINT):
+    for _, refused in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
         what = f"the kernel refused a change: {refused.what}"
         raise CniRefusal(Code.LIMITED, what, "meshctl diff lists what is missing")
     return records.done()

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping
 
 from meshd.cni.config import CniRefusal, Code
-from meshd.cni.names import fitted
+from meshd.cni.names import to_valid_name
 from meshd.endpoints.request import CheckedRequest
 from meshd.kubernetes import labels
 from meshd.kubernetes.enforcer import Pod, PodEnforcer
@@ -39,8 +39,10 @@ async def admitted(
             raise CniRefusal(Code.ENVIRONMENT, what, "upgrade the container runtime")
         yield wanted
     elif not enforcer.enforcing:
-        yield wanted._replace(pod_uid=fitted(pod.uid))
+        yield wanted._replace(pod_uid=to_valid_name(pod.uid))
     else:
         async with enforcer.admitting(pod) as entry:
             combined = labels.combine(wanted.labels, entry.labels)
-            yield wanted._replace(pod_uid=fitted(pod.uid), labels=combined.labels, pod_labels=combined.copied)
+            yield wanted._replace(
+                pod_uid=to_valid_name(pod.uid), labels=combined.labels, pod_labels=combined.copied
+            )

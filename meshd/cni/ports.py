@@ -14,7 +14,7 @@ from meshd.endpoints import amend, publish
 from meshd.errors import MeshdError
 from meshd.model import EndpointId, text_id
 from meshd.networks import networks
-from meshd.plan.publish import Publication, readable
+from meshd.plan.publish import Publication, parse_known
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 
@@ -55,7 +55,9 @@ async def _move(
     cluster: Cluster, source: EndpointId, target: EndpointId, some: Sequence[Publication]
 ) -> None:
     endpoint, held = cluster.endpoints.get(target), _published(cluster, source)
-    if endpoint is None or publish.unfit(networks.facts(networks.by_id(cluster, endpoint.network))):
+    if endpoint is None or publish.unsupported_error(
+        networks.facts(networks.by_id(cluster, endpoint.network))
+    ):
         return
     families = {4 if len(ip) == 4 else 6 for ip in endpoint.ips}
     if moving := {one for one in {*some} & {*held} if families.intersection(one.families())}:
@@ -71,4 +73,4 @@ def _order(tables: Tables, id_: EndpointId) -> tuple[float, str]:
 
 def _published(tables: Tables, id_: EndpointId) -> tuple[Publication, ...]:
     endpoint = tables.endpoints.get(id_)
-    return tuple(readable(endpoint.published)) if endpoint else ()
+    return tuple(parse_known(endpoint.published)) if endpoint else ()

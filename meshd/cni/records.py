@@ -117,7 +117,7 @@ def recheck() -> bytes:
     return _write([(b"a", b"")])
 
 
-def whose(inodes: Iterable[int]) -> bytes:
+def ask_socket_owner(inodes: Iterable[int]) -> bytes:
     """Ask the executable which of these sockets the runtime has bound to reserve this container's ports."""
     return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 

@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.addresses.former import FormerAddresses
 from meshd.cni.config import AddRequest
-from meshd.cni.names import fitted
+from meshd.cni.names import to_valid_name
 from meshd.endpoints.request import Requester
 from meshd.model import ContainerRef
 from meshd.networks import networks
@@ -30,7 +30,7 @@ def requester(
     is_podman = asked.netavark is not None or asked.is_podman_4
     container = ContainerRef(
         runtime="cni",
-        id=fitted(args.get("K8S_POD_UID") or container_id),
+        id=to_valid_name(args.get("K8S_POD_UID") or container_id),
         name=(request.name or "") if is_podman else "",
         automatic=not request.ips,
     )

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from meshd.cni import mesos
-from meshd.cni.config import CniRefusal, Code, Config, Dns, lower, shown
+from meshd.cni.config import CniRefusal, Code, Config, Dns, lower_keys, quoted
 from meshd.kernel.devices.inside import Route
 from meshd.model import text_ip
 
@@ -40,19 +40,19 @@ class Configured(msgspec.Struct, frozen=True):
     dns: Dns
 
 
-def previous(config: Config) -> dict[str, Any]:
+def previous_result(config: Config) -> dict[str, Any]:
     """Return prevResult, or {} if there is none. Raises CniRefusal if it is malformed."""
     found = config.raw.get("prevResult")
     if found is None:
         return {}
     if not isinstance(found, dict):
-        raise CniRefusal(Code.INVALID, f"prevResult: {shown(found)} is not an object")
+        raise CniRefusal(Code.INVALID, f"prevResult: {quoted(found)} is not an object")
     for part in PARTS:
         listed = found.get(part)
         if listed is not None and not (
             isinstance(listed, list) and all(isinstance(one, dict) for one in listed)
         ):
-            raise CniRefusal(Code.INVALID, f"prevResult.{part}: {shown(listed)} is not a list of objects")
+            raise CniRefusal(Code.INVALID, f"prevResult.{part}: {quoted(listed)} is not a list of objects")
     return found
 
 
@@ -61,16 +61,16 @@ def result(config: Config, given: Configured) -> bytes:
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
         return msgspec.json.encode({"cniVersion": config.version, **_by_family(given), "dns": dns}) + b"\n"
-    before = previous(config)
+    before = previous_result(config)
     interfaces, ips, routes = (list(before.get(part) or ()) for part in PARTS)
     ours = len(interfaces) + len(given.interfaces) - 1
     detailed = config.version == "1.1.0"
     for one in given.interfaces:
         mtu = one.mtu if detailed and one.mtu else None
-        interfaces.append(_present(name=one.name, mac=one.mac, mtu=mtu, sandbox=one.sandbox))
+        interfaces.append(_without_empty(name=one.name, mac=one.mac, mtu=mtu, sandbox=one.sandbox))
     for address, gateway in given.ips:
         family = str(_family(address)) if config.version in VERSIONS_WITH_FAMILY else None
-        ips.append(_present(interface=ours, address=address, version=family, gateway=gateway))
+        ips.append(_without_empty(interface=ours, address=address, version=family, gateway=gateway))
     routes += [_route(route, with_priority=detailed) for route in given.routes]
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
@@ -85,16 +85,16 @@ def _by_family(given: Configured) -> dict[str, Any]:
     for address, gateway in given.ips:
         version = _family(address)
         routes = [_route(each, with_priority=False) for each in given.routes if each.dst.version == version]
-        told[f"ip{version}"] = _present(ip=address, gateway=gateway, routes=routes)
+        told[f"ip{version}"] = _without_empty(ip=address, gateway=gateway, routes=routes)
     return told
 
 
 def _route(route: Route, *, with_priority: bool) -> dict[str, Any]:
     gateway = None if route.via is None else text_ip(route.via)
-    return _present(dst=str(route.dst), gw=gateway, priority=route.metric if with_priority else None)
+    return _without_empty(dst=str(route.dst), gw=gateway, priority=route.metric if with_priority else None)
 
 
-def _present(**fields: object) -> dict[str, Any]:
+def _without_empty(**fields: object) -> dict[str, Any]:
     """Build a JSON object without the fields that are None or ""."""
     return {key: value for key, value in fields.items() if value not in (None, "")}
 
@@ -103,12 +103,14 @@ def _family(address: str) -> int:
     return 6 if ":" in address else 4
 
 
-def says(before: Mapping[str, Any], sandbox: str, ifname: str) -> tuple[str, set[str], set[tuple[str, str]]]:
+def parse_result(
+    before: Mapping[str, Any], sandbox: str, ifname: str
+) -> tuple[str, set[str], set[tuple[str, str]]]:
     """Extract an interface's MAC and addresses, and the namespace's default routes, from a result.
 
     The addresses include the prefix length, and the routes are (dst, gateway).
     """
-    found = lower(dict(before))
+    found = lower_keys(dict(before))
     mac, numbers = "", set()
     for number, one in enumerate(found.get("interfaces") or ()):
         if one.get("name") == ifname and one.get("sandbox") == sandbox:

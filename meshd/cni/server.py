@@ -11,9 +11,9 @@ from meshd.cni.operations import Cni
 from meshd.cni.records import QUEUE
 from meshd.errors import Unavailable
 from meshd.http.credentials import Access
-from meshd.http.listen import stand
+from meshd.http.listen import open_listeners
 from meshd.http.server import ApiServer, Server
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 
 CONNECTIONS = 512  # connection limit; after a boot, a runtime starts all its containers at once
 
@@ -22,14 +22,14 @@ CNI_SOCKET_MODE = 0o600
 
 
 async def open_cni(
-    ctx: CniContext, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
+    ctx: CniContext, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Heartbeat | None = None
 ) -> tuple[ApiServer, Cni]:
     """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
     Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
     ``open_api``.
     """
-    standing = stand(str(run_dir / CNI_SOCKET_NAME), CNI_SOCKET_MODE, None, passed)
+    standing = open_listeners(str(run_dir / CNI_SOCKET_NAME), CNI_SOCKET_MODE, None, passed)
     try:
         (run_dir / QUEUE).mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:

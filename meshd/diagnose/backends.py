@@ -49,12 +49,12 @@ async def first_fault(
 
 def full_name(tables: Tables, service: Service) -> str:
     """Return the name by which commands select a service."""
-    return f"{tables.networks.shown(service.network)}/{service.name}"
+    return f"{tables.networks.display_name(service.network)}/{service.name}"
 
 
 def missing(tables: Tables, service: Service, symptom: str) -> Fault:
     """Report that a service selects no endpoint, and name one that it misses only by a typing error."""
-    network = tables.networks.shown(service.network)
+    network = tables.networks.display_name(service.network)
     wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
     by_label = bool(service.label) and not service.selector
     wanted = f"a label {labelspec.LABEL} that declares {service.name}" if by_label else wanted
@@ -88,7 +88,7 @@ def with_mapping(
     name = full_name(tables, service)
     right = open_ports[0] if len(open_ports) == 1 else "PORT"
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
-    for each in portranges.readable(service.ports):
+    for each in portranges.parse_known(service.ports):
         if each.protocol == "tcp" and port in each.ports:
             ports += [*map(str, each.without({port})), f"{port}:{right}/tcp"]
         else:

@@ -44,7 +44,7 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
         subnet=subnet.cidr if subnet is not None else "",
         gateway=subnet.gateway if subnet is not None and not network.internal else "",
         routed=is_ours(network),
-        network=cluster.networks.shown(item.id) or network.name,
+        network=cluster.networks.display_name(item.id) or network.name,
         mtu=mtu,
         overhead=needed - mtu,
         wireguard_port=theirs.tunnel_port if encrypted and theirs is not None else 0,

@@ -24,9 +24,9 @@ def subject(item: Item, network: str) -> str:
         case Service():
             return f"service {network}/{body.name}"
         case Rule():
-            return f"the rule on network {network} ({requests.described(body)})"
+            return f"the rule on network {network} ({requests.describe_entry(body)})"
         case Isolation():
-            return f"the isolation on network {network} ({requests.described(body)})"
+            return f"the isolation on network {network} ({requests.describe_entry(body)})"
     return f"network {network}"
 
 

@@ -41,7 +41,7 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.runtime.tasks import Tasks
 from meshd.state.networks.encrypted import is_encrypted
-from meshd.state.networks.prefixes import prefix_taken
+from meshd.state.networks.prefixes import parse_used_prefix
 
 log = structlog.get_logger("meshd.trace")
 
@@ -200,7 +200,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
     }  # fmt: skip
 
     network = cluster.networks.get(bytes.fromhex(asked.network))
-    if network is not None and (down := encryption.trouble(cluster.reconciler, network)) is not None:
+    if network is not None and (down := encryption.tunnel_error(cluster.reconciler, network)) is not None:
         found["tunnel"] = (down.what, down.hint)
 
     async def note(field: str, look_at: Callable[..., Awaitable[object]], *about: object) -> None:
@@ -284,7 +284,7 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     """Return the names of this host's devices on the path, by role ("bridge", "underlay" and so on)."""
     network_id = bytes.fromhex(asked.network)
     network, mine = tables.networks.get(network_id), tables.hosts.get(tables.me)
-    found = {"underlay": mine.card if mine is not None else ""}
+    found = {"underlay": mine.nic if mine is not None else ""}
     if network is not None and network.driver in BRIDGED_DRIVERS:
         found |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
     if network is not None and is_encrypted(network):
@@ -322,7 +322,9 @@ def _packets(tables: Tables, settings: Settings, node: Node, asked: Question) ->
 async def _overlaps(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
     """Report this host's routes that overlap the network at an end's address. Raises KernelError."""
     host = Place(cluster.host_name(cluster.me))
-    ips = [parsed.prefix for end in ends if (parsed := prefix_taken(end.ip, end.name))]  # skips invalid text
+    ips = [
+        parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))
+    ]  # skips invalid text
     return tuple(
         host.fault_line(Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint).step()
         for route, alarm in await overlaps.read(cluster, [network])

@@ -46,7 +46,7 @@ async def findings(cluster: Cluster) -> list[Finding]:
     if not (ports or peers) or cluster.me not in cluster.hosts:
         return []
     devices = {name: name for name in (*ports, *(names.bridge(each.network) for each in ports.values()))}
-    devices["underlay"] = cluster.hosts[cluster.me].card
+    devices["underlay"] = cluster.hosts[cluster.me].nic
     packets = {ip: Packet(ip) for each in ports.values() for ip in map(text_ip, each.ips)}
     own = text_ip(cluster.hosts[cluster.me].vtep)
     packets |= {ip: Packet(ip, own) for ip in peers}

@@ -91,7 +91,7 @@ def examine(asked: Inquiry) -> Survey:
         return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
     listeners = tuple(map(_address, _listeners(protocol, asked.port)))
     stuck = not asked.udp and queue[0] and queue == sorted(queue)
-    frozen = freezer.holding(each.inode for each in _listeners(protocol, asked.port))
+    frozen = freezer.frozen_cgroup(each.inode for each in _listeners(protocol, asked.port))
     return msgspec.structs.replace(
         found, seen=seen, listeners=listeners, frozen=frozen, unaccepted=queue[-1] if stuck else 0
     )

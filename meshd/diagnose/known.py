@@ -54,7 +54,7 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
         if each.kind in ISOLATING and each.hint
     ]
     if other is not None:
-        if apart := address_checks.families(me, [other]):
+        if apart := address_checks.mixed_families_alarm(me, [other]):
             steps.append(_reported(cluster, apart, "address"))
         steps += _shared_address(cluster, cluster.alarms, (other, me))
         steps += _other_key(cluster, cluster.node, cluster.clock, other)
@@ -88,7 +88,7 @@ def _shared_address(tables: Tables, alarms: Alarms, ends: tuple[Member, Member])
 
 def _other_key(tables: Tables, node: Node, clock: Clock, other: Member) -> Iterator[Step]:
     """Report that the latest datagrams from a host's address cannot be decrypted."""
-    source, at = node.ring_talk.last_unreadable
+    source, at = node.key_exchange.last_unknown_key
     recent = clock.now() - at < admission_checks.UNREADABLE_S
     if source == other.address and recent and (other.last_seen is None or other.last_seen < at):
         name, here = tables.host_name(other.id), tables.host_name(tables.me)

@@ -10,7 +10,7 @@ from meshd.errors import BadRequest, Conflict
 from meshd.model import EndpointId, HostId, NetworkId
 from meshd.monitor.prober import Prober
 from meshd.runtime.tables import Tables
-from meshd.state.lookup import hosts_meant
+from meshd.state.lookup import matching_hosts
 from meshd.state.networks.encrypted import is_encrypted
 
 
@@ -18,7 +18,7 @@ async def ping(context: Context, request: PingRequest) -> Verdict:
     """Diagnose the path from this host to a host or an endpoint. Raises NotFound, Conflict, BadRequest."""
     cluster = context.cluster
     endpoint: EndpointId | None = None
-    hosts = hosts_meant(request.to, {host: cluster.bare_name(host) for host in cluster.members})
+    hosts = matching_hosts(request.to, {host: cluster.bare_name(host) for host in cluster.members})
     if not hosts:
         endpoint = only(cluster, request.to, await endpoints_named(cluster, request.to))
         hosts = {cluster.endpoints[endpoint].host}

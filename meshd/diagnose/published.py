@@ -23,7 +23,7 @@ from meshd.diagnose.targets import Trace, end_of, host_addresses, hosts_at, is_o
 from meshd.errors import NotFound
 from meshd.model import EndpointId, HostId, Service, text_first
 from meshd.plan import portranges
-from meshd.plan.publish import Publication, readable
+from meshd.plan.publish import Publication, parse_known
 from meshd.services.table import service_id
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
@@ -81,16 +81,16 @@ def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[st
     found, listed = None, []
     for network in sorted(cluster.endpoints.networks_of(host)):
         for id_ in cluster.endpoints.at(network, host):
-            for each in readable(cluster.endpoints[id_].published):
+            for each in parse_known(cluster.endpoints[id_].published):
                 name = end_of(cluster, id_).name
                 listed.append(f"{each} by {name}")
                 if each.clash(wanted) is not None:
                     found = Publisher(name, [id_], each.inner + port - each.first)
     for id_, service in table.items():
         name, has_family = f"service {service.name}", any(len(each) == len(ip.packed) for each in service.ips)
-        for public in portranges.readable(service.published):
+        for public in portranges.parse_known(service.published):
             listed.append(f"{public} by {name}")
-            for ports in portranges.to_backends(public, portranges.readable(service.ports)):
+            for ports in portranges.to_backends(public, portranges.parse_known(service.ports)):
                 if found is None and has_family and ports.clash(wanted) is not None:
                     active = [each.id for each in table.backends(id_) if each.active]
                     found = Publisher(name, active, ports.target_of(port), service, public.target_of(port))

@@ -71,10 +71,10 @@ class Notices:
         if winner is None or edit.kind not in edits.KINDS:
             return
         if isinstance(winner.body, Removed):
-            is_lost = edits.sweeps_away(winner, edit)
+            is_lost = edits.removal_overrides(winner, edit)
         else:
-            is_lost = edits.overrules(rulehistory.joined(self._cluster, winner), edit)
-        by_earlier_version = not edits.is_listing(edit) and not edits.is_live_rule(edit)
+            is_lost = edits.overrules(rulehistory.with_history(self._cluster, winner), edit)
+        by_earlier_version = not edits.has_ancestry(edit) and not edits.is_live_rule(edit)
         if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
             self._note(edit)
 
@@ -85,7 +85,7 @@ class Notices:
         contents = store.all if twins.heir(self._cluster, tombstone.id) else store.live
         for item in itertools.chain(*map(contents, edits.CONTENTS)):
             is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
-            if is_mine and edits.sweeps_away(tombstone, item):
+            if is_mine and edits.removal_overrides(tombstone, item):
                 self._note(item)
 
     def _note(self, edit: Item) -> None:
@@ -93,7 +93,7 @@ class Notices:
             return  # no command made this edit, and the label is applied again or reported as not applied
         # A network has no edits after its removal, which another host can only delay (networks/removal.py).
         if not isinstance(edit.body, Removed):
-            self._lost[edit.id] = edits.bare(edit)
+            self._lost[edit.id] = edits.without_metadata(edit)
             self._reported.pop(edit.id, None)
             self._review_soon()
 
@@ -171,7 +171,7 @@ class Notices:
         if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
             return None
         is_rule = heir is None and edits.is_live_rule(winner)
-        if is_rule and not edits.overrules(rulehistory.joined(cluster, winner), lost):
+        if is_rule and not edits.overrules(rulehistory.with_history(cluster, winner), lost):
             return None  # the rule's history has arrived late, and shows that it builds on the removal
         subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
         mine, theirs = describe.contrast(wanted, describe.settings(winner))

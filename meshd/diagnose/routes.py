@@ -61,7 +61,7 @@ async def _run_doctor(cluster: Cluster, examiner: doctor.Doctor, call: Call) -> 
 
 async def _list_paths(cluster: Cluster, call: Call) -> paths.Paths:
     """Get the round-trip times and problems between all live hosts."""
-    return await paths.between(cluster, cluster.alive())
+    return await paths.collect_paths(cluster, cluster.alive())
 
 
 async def _resolve_trace_ends(context: Context, call: Call) -> Ends:

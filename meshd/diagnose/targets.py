@@ -142,7 +142,7 @@ def _service(
         service.network: id_
         for id_, service in table.items()
         if ip in service.ips
-        or (service.name == name.lower() and network in ("", cluster.networks.shown(service.network)))
+        or (service.name == name.lower() and network in ("", cluster.networks.display_name(service.network)))
     }
     if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
         return None
@@ -209,7 +209,7 @@ def same_container(tables: Tables, one: str, other: str) -> bool:
 
 def _removed(events: EventBus, text: str) -> str:
     """Return a hint about the last removed endpoint with this name or address, or "" if no event has one."""
-    for event in reversed(events.kept()):
+    for event in reversed(events.recent()):
         if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
             when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
             return (
@@ -243,7 +243,7 @@ def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | 
     """
     found = _local_first(tables, found)
     first = tables.attachments.get(found[0])
-    if first is None or not tables.attachments.beside(first) >= {*found}:
+    if first is None or not tables.attachments.in_same_namespace(first) >= {*found}:
         return only(tables, text, found)
 
     def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
@@ -285,7 +285,7 @@ def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
         hint = "meshctl members and meshctl endpoint ls list them"
         raise NotFound(f"no host or endpoint {text[:80]!r}", hint)
     if len(found) > 1:
-        on, shown = tables.endpoints, tables.networks.shown
+        on, shown = tables.endpoints, tables.networks.display_name
         each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {tables.host_name(on[i].host)}" for i in found]
         listed = text_first(each, NAMED_MAX, str)
         raise Conflict(f"{text[:80]} means {len(found)} endpoints: {listed}", "give the id")
@@ -330,7 +330,7 @@ def barred(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | No
     if same_container(tables, source.hex(), target.hex()):
         return None
     one, other = tables.endpoints[source], tables.endpoints[target]
-    mine, theirs = (tables.networks.shown(each.network) or each.network.hex() for each in (one, other))
+    mine, theirs = (tables.networks.display_name(each.network) or each.network.hex() for each in (one, other))
     if one.network != other.network:
         what = f"{one.name} is on network {mine}, {other.name} on {theirs}: networks do not reach each other"
         return Fault(
@@ -347,7 +347,7 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | No
     """Return a fault if ``source`` cannot reach ``ip``, which is not an endpoint's."""
     endpoint = tables.endpoints[source]
     network = tables.networks.get(endpoint.network)
-    name, address = tables.networks.shown(endpoint.network), ip_address(ip)
+    name, address = tables.networks.display_name(endpoint.network), ip_address(ip)
     if all(len(each) != len(ip) for each in endpoint.ips):
         what = f"{endpoint.name} has no IPv{address.version} address on network {name}"
         return Fault(

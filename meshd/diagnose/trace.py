@@ -43,7 +43,7 @@ def _ends(trace: Trace) -> Iterator[Finding]:
     if trace.network is None:
         yield Passed("from", f"{source.ip}, which is not an endpoint")
     else:
-        network = trace.cluster.networks.shown(trace.network)
+        network = trace.cluster.networks.display_name(trace.network)
         yield Passed("from", f"{source.name} ({source.ip}) on {network}", source.host_name)
     called = target.ip if target.name == target.ip else f"{target.name} ({target.ip})"
     called = f"service {called}, {', '.join(service.ports)}" if service else called

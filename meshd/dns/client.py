@@ -8,7 +8,7 @@ import trio
 
 from meshd.dns import message
 from meshd.dns.relay import FAILED, FAILOVER_S, socket_address
-from meshd.dns.tcp import framed, receive_message
+from meshd.dns.tcp import receive_message, with_length_prefix
 
 
 async def ask(servers: Sequence[str], request: bytes, *, tcp: bool) -> bytes | None:
@@ -37,6 +37,6 @@ async def _over_udp(sock: trio.socket.SocketType, request: bytes) -> bytes:
 async def _over_tcp(sock: trio.socket.SocketType, request: bytes) -> bytes:
     stream = trio.SocketStream(sock)
     with contextlib.suppress(trio.BrokenResourceError):
-        await stream.send_all(framed(request))
+        await stream.send_all(with_length_prefix(request))
         return await receive_message(stream) or b""
     return b""

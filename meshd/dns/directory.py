@@ -118,7 +118,7 @@ class Directory:
         if (reply := self.reply_to(client, question, tcp=tcp)) is None:
             return None
         if not (tcp or ((watch := self.watch_of(source)) and watch.wants(request))):
-            self._charge(2 * len(request))
+            self._count_cached_bytes(2 * len(request))
             self.replies[source, request[2:]] = reply
         return reply.pack(request)
 
@@ -127,21 +127,21 @@ class Directory:
         key = client, question.name, question.type
         answer = self._answers.get(key)
         if answer is None:
-            answer = self._current().answer(question.name, question.type, client)
+            answer = self._current_zone().answer(question.name, question.type, client)
             if answer is None:
                 return None
-            self._charge(len(answer.data) + RECORD_BYTES * answer.count)
+            self._count_cached_bytes(len(answer.data) + RECORD_BYTES * answer.count)
             self._answers[key] = answer
         if question.edns:
             answer = Answer(message.BADVERS)
         return Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
 
-    def _charge(self, size: int) -> None:
+    def _count_cached_bytes(self, size: int) -> None:
         if self._cached_bytes > CACHE_MAX_BYTES:
             self.forget()
         self._cached_bytes += ENTRY_BYTES + size
 
-    def _current(self) -> Zone:
+    def _current_zone(self) -> Zone:
         tables = self._tables
         if self._zone is None:
             failed = {member.id for member in tables.members.values() if member.state == State.FAILED}
@@ -152,14 +152,14 @@ class Directory:
     def client(self, source: str) -> Client | None:
         """Return the client at a source address, or None if it is neither this host nor a local container."""
         if source not in self._clients:
-            self._charge(0)
+            self._count_cached_bytes(0)
             self._clients[source] = self._identify(source)
         return self._clients[source]
 
     def container(self, ids: frozenset[EndpointId]) -> Client | None:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
-            self._charge(0)
+            self._count_cached_bytes(0)
             self._clients[ids] = self._client_with(ids & self._tables.attachments.keys(), ())
         return self._clients[ids]
 
@@ -169,7 +169,9 @@ class Directory:
             return Client(tuple(sorted(tables.networks)))
         ip, local = Address(source, 0).packed, self._local_networks()
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in tables.attachments]
-        ids = [other for id_ in ids for other in tables.attachments.beside(tables.attachments[id_])]
+        ids = [
+            other for id_ in ids for other in tables.attachments.in_same_namespace(tables.attachments[id_])
+        ]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
         return self._client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
@@ -202,7 +204,7 @@ class Directory:
         The answer can be False only if the server's address is on a meshd network.
         """
         if (source, server) not in self._reachable:
-            self._charge(0)
+            self._count_cached_bytes(0)
             client, ip = self.client(source), Address(server, 0).packed
             self._reachable[source, server] = client is not None and all(
                 (id_ in client.networks and not isolates_ports(network))
@@ -214,7 +216,7 @@ class Directory:
 
     def meaning(self, client: Client, name: str) -> Meaning[NetworkId, Endpoint]:
         """Return the networks whose service a short name stands for, or else the endpoints."""
-        return self._current().meaning(name, client.networks, client)
+        return self._current_zone().meaning(name, client.networks, client)
 
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""

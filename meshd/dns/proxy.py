@@ -12,7 +12,7 @@ from typing import Any, Literal, NoReturn, Protocol
 import trio
 
 from meshd.dns import message, tcp
-from meshd.dns.shares import Shares
+from meshd.dns.shares import FairSlots
 from meshd.dns.zone import DOMAIN
 from meshd.plan.names import DOCKER_RESOLVER
 
@@ -55,7 +55,7 @@ class Proxy:
         self,
         container: Container,
         listeners: list[Socket],
-        connections: Shares[trio.CancelScope],
+        connections: FairSlots[trio.CancelScope],
         answered: Callable[[], None],
         watched: Watched | None = None,
     ) -> None:
@@ -66,7 +66,7 @@ class Proxy:
         self._opening = trio.Lock()  # held while ``_docker`` is being replaced
         self._prober: Any = None
         # Admits one TCP query per turn of the event loop, so that many connections get no larger share.
-        self._turn = trio.Lock()
+        self._tcp_turn = trio.Lock()
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -107,7 +107,7 @@ class Proxy:
                 nursery.start_soon(self._answer_watched, self._watched, request, reply, peer, nursery)
                 continue
             if reply is None:
-                await self._pass_on(request, peer, nursery)
+                await self._forward_to_docker(request, peer, nursery)
                 continue
             if peer != self._prober:
                 self._answered()
@@ -125,9 +125,11 @@ class Proxy:
                     found = await watched.resolve(request, ours, tcp=False)
                 finally:
                     self._connections.release(key, scope)
-        await (self._pass_on(request, peer, nursery) if found is None else self._respond(found, peer))
+        await (
+            self._forward_to_docker(request, peer, nursery) if found is None else self._respond(found, peer)
+        )
 
-    async def _pass_on(self, request: bytes, peer: Any, nursery: trio.Nursery) -> None:
+    async def _forward_to_docker(self, request: bytes, peer: Any, nursery: trio.Nursery) -> None:
         try:
             if self._docker is None or self._docker.is_closed():
                 async with self._opening:
@@ -148,14 +150,14 @@ class Proxy:
         with trio.move_on_after(tcp.IDLE_S) as scope, contextlib.suppress(OSError, trio.BrokenResourceError):
             if self._connections.admit(key, scope, trio.current_time()):
                 try:
-                    await self._converse(client, scope)
+                    await self._serve_connection(client, scope)
                 finally:
                     self._connections.release(key, scope)
 
-    async def _converse(self, client: trio.SocketStream, scope: trio.CancelScope) -> None:
+    async def _serve_connection(self, client: trio.SocketStream, scope: trio.CancelScope) -> None:
         """Answer a connection's queries one at a time, as Docker's resolver does."""
         while (request := await tcp.receive_message(client)) is not None and message.is_request(request):
-            async with self._turn:
+            async with self._tcp_turn:
                 self._connections.touch(self._container.key, scope, trio.current_time())
                 scope.deadline = trio.current_time() + tcp.IDLE_S
             if (reply := await self._container.reply(request, tcp=True)) is not None:
@@ -164,13 +166,13 @@ class Proxy:
                 reply = await self._watched.resolve(request, reply, tcp=True)
             if reply is None and (reply := await self._ask_docker(request)) is None:
                 return
-            await client.send_all(tcp.framed(reply))
+            await client.send_all(tcp.with_length_prefix(reply))
 
     async def _ask_docker(self, request: bytes) -> bytes | None:
         with await self._container.socket("tcp") as sock:
             await sock.connect(DOCKER)
             docker = trio.SocketStream(sock)
-            await docker.send_all(tcp.framed(request))
+            await docker.send_all(tcp.with_length_prefix(request))
             return await tcp.receive_message(docker)
 
 

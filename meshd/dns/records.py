@@ -91,7 +91,7 @@ def _id(name: str, ip: bytes) -> bytes:
 
 def _next(tables: Tables, clock: Clock, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
     version = edits.update(before, tables.me, clock.wall_ms())
-    return edits.building_on(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
+    return edits.with_ancestry(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
 
 
 class StaticNames(dict[str, tuple[bytes, ...]]):

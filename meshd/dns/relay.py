@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import trio
 
 from meshd.dns import message
-from meshd.dns.shares import Shares
+from meshd.dns.shares import FairSlots
 from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
@@ -66,7 +66,7 @@ class Relay:
 
     def __init__(self, slots: int, refused: Counter[str]) -> None:
         self._refused = refused
-        self._shares = Shares(slots, self._evict)
+        self._shares = FairSlots(slots, self._evict)
         self._epoll = select.epoll()
         # The upstream sockets that await a reply, each with its query, by file descriptor.
         self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}
@@ -128,7 +128,7 @@ class Relay:
         """Pass the upstream servers' replies back to the clients, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._sweep)
+                nursery.start_soon(self._expire_queries)
                 while True:
                     await trio.lowlevel.wait_readable(self._epoll)
                     ready = self._epoll.poll(0, BATCH)
@@ -142,7 +142,7 @@ class Relay:
                 sock.close()
             self._epoll.close()
 
-    async def _sweep(self) -> None:
+    async def _expire_queries(self) -> None:
         while True:
             await self._busy.wait()
             await trio.sleep(SWEEP_S)

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.dns import records
 from meshd.dns.records import StaticNames
-from meshd.http.route import REMOVED, Call, Made, Query, RemovedShape, Route
+from meshd.http.route import REMOVED, Call, CreateResult, Query, RemovedShape, Route
 from meshd.model import text_ip
 from meshd.runtime.cluster import Cluster
 
@@ -29,10 +29,10 @@ async def _list_dns_records(static_names: StaticNames, call: Call) -> list[Recor
 
 async def _add_dns_record(
     cluster: Cluster, static_names: StaticNames, call: Call, body: records.RecordRequest
-) -> Made[RecordShape]:
+) -> CreateResult[RecordShape]:
     """Add an address to a static DNS record."""
     name, new = await records.add(cluster, body)
-    return Made(_show(static_names, name), new)
+    return CreateResult(_show(static_names, name), new)
 
 
 async def _remove_dns_record(cluster: Cluster, call: Call) -> RemovedShape:

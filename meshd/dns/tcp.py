@@ -15,7 +15,7 @@ import trio
 from meshd.dns import message
 from meshd.dns.directory import Directory
 from meshd.dns.relay import FAILOVER_S, Router, socket_address
-from meshd.dns.shares import Shares
+from meshd.dns.shares import FairSlots
 
 IDLE_S = 30.0
 # Size of each socket's send and receive buffers, which could otherwise grow to megabytes.
@@ -29,7 +29,7 @@ class TcpServer:
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
     ) -> None:
         self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
-        self._shares = Shares(slots, self._evict)
+        self._shares = FairSlots(slots, self._evict)
         self._turns: weakref.WeakValueDictionary[str, trio.Lock] = weakref.WeakValueDictionary()
 
     async def run(self, listener: socket.socket) -> None:
@@ -53,13 +53,15 @@ class TcpServer:
                     self._refused["connections"] += 1
                 else:
                     try:
-                        await self._converse(client, source, scope)
+                        await self._serve_connection(client, source, scope)
                     finally:
                         self._shares.release(source, scope)
         except* (OSError, trio.BrokenResourceError):
             pass  # either side has reset its connection
 
-    async def _converse(self, client: trio.SocketStream, source: str, scope: trio.CancelScope) -> None:
+    async def _serve_connection(
+        self, client: trio.SocketStream, source: str, scope: trio.CancelScope
+    ) -> None:
         turn, sending = self._turns.setdefault(source, trio.Lock()), trio.Lock()
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
@@ -75,7 +77,7 @@ class TcpServer:
             if plain and (watch := self._directory.watch_of(source)):
                 await watch.admit(reply)
             async with sending:
-                await client.send_all(framed(reply))
+                await client.send_all(with_length_prefix(reply))
 
         async def copy_replies(server: trio.SocketStream) -> None:
             while (reply := await receive(server)) is not None:
@@ -99,7 +101,7 @@ class TcpServer:
                     elif route.flow is not None:
                         return  # no upstream server accepted the connection, so close the client's too
                 if reply is None and server is not None:
-                    await server.send_all(framed(request))
+                    await server.send_all(with_length_prefix(request))
                 else:
                     await respond(reply or message.error(request, message.SERVFAIL))
             if server is not None:
@@ -127,7 +129,7 @@ def limit_buffers(sock: socket.socket | trio.socket.SocketType) -> None:
         sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
 
 
-def framed(packet: bytes) -> bytes:
+def with_length_prefix(packet: bytes) -> bytes:
     """Prefix a message with its length, as DNS over TCP requires."""
     return len(packet).to_bytes(2, "big") + packet
 

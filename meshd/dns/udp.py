@@ -64,7 +64,7 @@ class UdpServer:
 
     def overflows(self) -> int:
         """Return how many queries the kernel has dropped from the sockets that are open now."""
-        return sum(_drops(sock) for sock, _, _ in self._sockets.values())
+        return sum(_drop_count(sock) for sock, _, _ in self._sockets.values())
 
     async def run(self, listeners: Sequence[socket.socket]) -> None:
         """Serve until cancelled, then close the sockets."""
@@ -122,7 +122,7 @@ class UdpServer:
             self._queries["relayed"] += len(relayed)
             self._relay_all(local, relayed)
             if client:
-                self._pacer.relayed(sock, len(relayed), _drops(sock))
+                self._pacer.relayed(sock, len(relayed), _drop_count(sock))
 
     def _answer(self, local: Any, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
         """Handle a DNS packet locally if possible. Return False if it must be relayed upstream instead.
@@ -140,7 +140,7 @@ class UdpServer:
         elif (reply := self._directory.reply(peer[0], packet, tcp=False)) is not None:
             self._queries["answered"] += 1
             if (watch := self._directory.watch_of(peer[0])) and watch.wants(packet):
-                self._hold(watch, local, peer, reply)
+                self._reply_when_admitted(watch, local, peer, reply)
             else:
                 answers.append((reply, peer))
         else:
@@ -158,11 +158,13 @@ class UdpServer:
             if watch or not relay.join(peer, packet):
                 route = routes.get(peer) or self._router(socket.IPPROTO_UDP, local, peer)
                 held = watch and watch.wants(packet)
-                respond = functools.partial(self._hold, watch) if watch and held else self._respond
+                respond = (
+                    functools.partial(self._reply_when_admitted, watch) if watch and held else self._respond
+                )
                 relay.start(peer, packet, route, functools.partial(respond, local, peer))
         relay.flush()
 
-    def _hold(self, watch: Watch, local: Any, peer: Any, reply: bytes) -> None:
+    def _reply_when_admitted(self, watch: Watch, local: Any, peer: Any, reply: bytes) -> None:
         """Send a reply once the watch has admitted it."""
 
         async def release() -> None:
@@ -213,7 +215,7 @@ class UdpServer:
         del self._sockets[fd]
         with self._queues.pop(client) as sock:
             self._pacer.forget(sock)
-            self._refused["queue-full"] += _drops(sock)
+            self._refused["queue-full"] += _drop_count(sock)
 
     def _watch(self, sock: socket.socket, client: str) -> None:
         with contextlib.suppress(PermissionError):  # needs CAP_NET_ADMIN; the kernel doubles the given size
@@ -222,5 +224,5 @@ class UdpServer:
         self._sockets[sock.fileno()] = sock, sock.getsockname(), client
 
 
-def _drops(sock: socket.socket) -> int:
+def _drop_count(sock: socket.socket) -> int:
     return int(_MEMINFO.unpack(sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))[0])

@@ -91,9 +91,9 @@ class Zone:
             anybody = client._replace(project="")  # a full name means the same in every project
             records = self._addresses(short, kind, anybody) if kind in _ADDRESS_BYTES else None
             if kind == message.SRV:
-                records = self._locations(short, client)
+                records = self._srv_records(short, client)
             return _answer(code, records or [], _APEX)
-        if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
+        if kind == message.PTR and (pointers := self._ptr_records(name, client)) is not None:
             return _answer(NOERROR if pointers else NXDOMAIN, pointers)
         if kind in _ADDRESS_BYTES:
             # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
@@ -173,7 +173,7 @@ class Zone:
             ips = [ip for each in named for ip in each.ips or each.endpoint.ips]
         return ips if ips or (every and having) else None
 
-    def _locations(self, name: str, client: Client) -> list[bytes] | None:
+    def _srv_records(self, name: str, client: Client) -> list[bytes] | None:
         """Return an SRV record for each active backend and port, or None if the name does not exist."""
         services, asked = self.services, _SRV_NAME.fullmatch(name)
         if services is None or asked is None:
@@ -208,7 +208,7 @@ class Zone:
         """Return whether a name has records or subdomains, and so must not get NXDOMAIN (RFC 8020)."""
         if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
             return True
-        if name.startswith("_") and self._locations(name, client) is not None:
+        if name.startswith("_") and self._srv_records(name, client) is not None:
             return True
         return any(
             self._suffix(network).endswith(f".{name}")
@@ -224,7 +224,7 @@ class Zone:
     def _suffix(self, network: NetworkId) -> str:
         return f".{self.networks[network].name.lower()}"
 
-    def _pointers(self, name: str, client: Client) -> list[bytes] | None:
+    def _ptr_records(self, name: str, client: Client) -> list[bytes] | None:
         """Return a reverse name's PTR records, or None if its address is outside the client's networks."""
         ip = message.reversed_address(name)
         networks = [id_ for id_ in client.networks if ip and contains(self.networks[id_], ip)]

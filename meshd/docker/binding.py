@@ -23,22 +23,22 @@ from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
 from meshd.networks import networks, twins
-from meshd.networks.ensure import creating
+from meshd.networks.ensure import creation_lock
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout, parse_address
-from meshd.state.addresses.singles import number, place_of, singles_of
+from meshd.state.addresses.singles import grant_index_of, index_or_hash, pseudo_network_id
 from meshd.state.networks.docker import (
     LABEL,
     SHORT_ID,
     CreateArguments,
-    check_fit,
     check_kind,
-    filed_under,
+    check_matches,
     read,
+    record_id,
 )
 from meshd.state.networks.lan import parent_of
 from meshd.state.networks.request import NetworkRequest
@@ -56,20 +56,20 @@ def owner(docker_network: str, docker_endpoint: str = "") -> str:
 
 def endpoint_of(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId | None:
     """Find an endpoint by Docker's ids."""
-    return next(iter(tables.attachments.owned(owner(docker_network, docker_endpoint))), None)
+    return next(iter(tables.attachments.of_owner(owner(docker_network, docker_endpoint))), None)
 
 
 def _key(docker_id: str) -> Key:
-    return Key(Kind.DOCKER_NETWORK, filed_under(docker_id))
+    return Key(Kind.DOCKER_NETWORK, record_id(docker_id))
 
 
-def bound(tables: Tables, docker_id: str) -> DockerNetwork | None:
+def binding_of(tables: Tables, docker_id: str) -> DockerNetwork | None:
     """Return this host's record of a Docker network, or None."""
     item = tables.store.get(*_key(docker_id))
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
-def _all_bound(tables: Tables) -> list[DockerNetwork]:
+def _all_bindings(tables: Tables) -> list[DockerNetwork]:
     items = tables.store.live(Kind.DOCKER_NETWORK)
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
@@ -80,7 +80,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     None means that the network was created for Docker and has since been removed. Raises NotFound if this
     host has no record of the Docker network, or if a network chosen with ``-o network=NAME`` was removed.
     """
-    binding, short_id = bound(tables, docker_id), docker_id[:SHORT_ID]
+    binding, short_id = binding_of(tables, docker_id), docker_id[:SHORT_ID]
     if binding is None:
         raise NotFound(
             f"meshd has no record of Docker network {short_id}: "
@@ -88,12 +88,12 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
             f"docker network rm {short_id}, then recreate it",
         )
     if binding.request:
-        return _made_for(tables, binding)
+        return _find_matching(tables, binding)
     for item in networks.live(tables):
         if item.id == binding.network:
             return item
     for item in networks.live(tables):
-        if networks.facts(item).name == binding.name and _fits(item, binding.subnets):
+        if networks.facts(item).name == binding.name and _has_subnets(item, binding.subnets):
             return item
     if twins.heir(tables, binding.network) is not None:
         raise NotFound(
@@ -106,7 +106,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     )
 
 
-def _fits(item: Item, subnets: Sequence[Subnet]) -> bool:
+def _has_subnets(item: Item, subnets: Sequence[Subnet]) -> bool:
     """Return whether a network has these subnets, with the same gateways where Docker specifies any."""
     there = {subnet.cidr: subnet.gateway for subnet in networks.facts(item).subnets}
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
@@ -119,17 +119,17 @@ async def ensure(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) ->
     """
     if (item := network_of(cluster, docker_id)) is not None:
         return item
-    async with cluster.locks.docker:
-        if (binding := bound(cluster, docker_id)) is not None:
-            asked = _asked(binding)
-            async with creating(cluster_lock, asked, " ".join(sorted(asked.subnets))):
+    async with cluster.locks.docker_network_lock:
+        if (binding := binding_of(cluster, docker_id)) is not None:
+            asked = _stored_request(binding)
+            async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
                 item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
     if item is None:
         raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
     return item
 
 
-def _asked(binding: DockerNetwork) -> NetworkRequest:
+def _stored_request(binding: DockerNetwork) -> NetworkRequest:
     """Return the stored request from which the meshd network can be recreated.
 
     Raises Conflict if a newer version of meshd stored the request and this version cannot read it.
@@ -149,7 +149,7 @@ async def ensure_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) 
     It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
     of ``ensure``.
     """
-    for binding in _all_bound(cluster):
+    for binding in _all_bindings(cluster):
         if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
             return await ensure(cluster, cluster_lock, binding.docker_id)
     return with_subnets(cluster, [cidr])
@@ -161,7 +161,7 @@ def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
     Raises Conflict if the matching networks have different parent interfaces, because Docker does not say
     which LAN it means.
     """
-    found = _all_with(tables, cidrs)
+    found = _networks_with_subnets(tables, cidrs)
     if len({parent_of(networks.facts(item)) for item in found}) > 1:
         names = sorted(networks.facts(item).name for item in found)
         option = f"network={names[0]}"
@@ -173,14 +173,14 @@ def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
     return found[0] if found else None
 
 
-def _made_for(tables: Tables, binding: DockerNetwork) -> Item | None:
+def _find_matching(tables: Tables, binding: DockerNetwork) -> Item | None:
     """Find the meshd network that has a Docker network's subnets and parent interface."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
-    found = _all_with(tables, [subnet.cidr for subnet in binding.subnets])
+    found = _networks_with_subnets(tables, [subnet.cidr for subnet in binding.subnets])
     return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
 
 
-def _all_with(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
+def _networks_with_subnets(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
     """List the networks that have these subnets, sorted by id but with those used on this host first.
 
     There can be several if hosts created them during a partition.
@@ -190,7 +190,7 @@ def _all_with(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
         for item in networks.live(tables)
         if cidrs and {*cidrs} <= {subnet.cidr for subnet in networks.facts(item).subnets}
     ]
-    return sorted(found, key=lambda item: (not tables.endpoints.users(item.id)[tables.me], item.id))
+    return sorted(found, key=lambda item: (not tables.endpoints.count_by_host(item.id)[tables.me], item.id))
 
 
 async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted: CreateArguments) -> Item:
@@ -199,26 +199,26 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
     cluster = endpoint_ctx.cluster
-    async with cluster.locks.docker:
-        if (item := _already(cluster, wanted.docker_id)) is not None:
+    async with cluster.locks.docker_network_lock:
+        if (item := _existing_network(cluster, wanted.docker_id)) is not None:
             return item
         if (name := wanted.options.get("network")) is not None:
             for other in sorted(wanted.options.keys() - {"network"}):
                 what = f"option {other[:80]} does not apply to network {name[:80]}, which already exists"
                 raise BadRequest(what, "omit it; -o network= is the only option needed")
             item = networks.resolve(cluster, name)
-            check_fit(networks.facts(item), wanted)
-            await _keep(cluster, endpoint_ctx, wanted, item, "")
+            check_matches(networks.facts(item), wanted)
+            await _store_binding(cluster, endpoint_ctx, wanted, item, "")
             return item
         asked = read(wanted)
-        async with creating(cluster_lock, asked, " ".join(sorted(asked.subnets))):
+        async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
             there = with_subnets(cluster, asked.subnets)
             if there is not None:
-                check_fit(networks.facts(there), wanted)
+                check_matches(networks.facts(there), wanted)
                 check_kind(networks.facts(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
-            await _keep(cluster, endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
+            await _store_binding(cluster, endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:
             if there is None:
                 with trio.CancelScope(shield=True):
@@ -232,7 +232,7 @@ async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: s
 
     Raises BadRequest, Unavailable (disk).
     """
-    if not ip or bound(tables, docker_id) is not None:
+    if not ip or binding_of(tables, docker_id) is not None:
         return
     address = parse_address(ip)
     found = [
@@ -244,14 +244,14 @@ async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: s
         await writer.commit([Item(*_key(docker_id), Version(0, 0, tables.me), found[0])])
 
 
-def _already(tables: Tables, docker_id: str) -> Item | None:
+def _existing_network(tables: Tables, docker_id: str) -> Item | None:
     try:
         return network_of(tables, docker_id)
     except NotFound:
         return None
 
 
-async def _keep(
+async def _store_binding(
     cluster: Cluster, endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
 ) -> None:
     facts, layout = networks.facts(item), Layout.of(item)
@@ -259,7 +259,7 @@ async def _keep(
     for ip in kept:
         if not reserved.find(cluster.locks, item.id, (ip,)):
             await reserved.reserve(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
-    aux = tuple(sorted({number(layout, ip) for ip in kept}))
+    aux = tuple(sorted({index_or_hash(layout, ip) for ip in kept}))
     subnets = wanted.subnets or facts.subnets
     network = b"" if request else item.id
     binding = DockerNetwork(
@@ -271,17 +271,17 @@ async def _keep(
     await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
     for ip in kept:
         reserved.drop(cluster, endpoint_ctx.adoption, item.id, ip)
-    keep_aux(cluster, binding)
+    reserve_aux(cluster, binding)
 
 
-def keep_aux(tables: Tables, binding: DockerNetwork) -> None:
+def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
     """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
-    item = _already(tables, binding.docker_id)
+    item = _existing_network(tables, binding.docker_id)
     if item is None:
         return
-    layout, singles = Layout.of(item), singles_of(item.id)
+    layout, singles = Layout.of(item), pseudo_network_id(item.id)
     kept = [(item.id, index, index) for index in binding.aux]
-    kept += [(singles, place_of(ip), number(layout, ip)) for ip in binding.aux_ips]
+    kept += [(singles, grant_index_of(ip), index_or_hash(layout, ip)) for ip in binding.aux_ips]
     for network, place, index in kept:
         if not tables.usage.of(network).holders.get(place):
             tables.usage.reserve(network, place, _aux_id(binding.docker_id, index))
@@ -289,12 +289,12 @@ def keep_aux(tables: Tables, binding: DockerNetwork) -> None:
 
 def keep_all_aux(tables: Tables) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
-    for binding in _all_bound(tables):
-        keep_aux(tables, binding)
+    for binding in _all_bindings(tables):
+        reserve_aux(tables, binding)
 
 
 def _aux_id(docker_id: str, index: int) -> bytes:
-    return filed_under(f"aux {docker_id} {index}")
+    return record_id(f"aux {docker_id} {index}")
 
 
 async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str) -> None:
@@ -303,8 +303,8 @@ async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str
     A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
     Unavailable (disk).
     """
-    async with cluster.locks.docker:
-        binding = bound(cluster, docker_id)
+    async with cluster.locks.docker_network_lock:
+        binding = binding_of(cluster, docker_id)
         if binding is None:
             return
         mine = owner(docker_id)
@@ -323,10 +323,10 @@ async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
     If Docker on another host still has a network that maps to it, the next container there recreates the
     meshd network.
     """
-    item = _made_for(cluster, binding)
+    item = _find_matching(cluster, binding)
     if item is None or LABEL not in networks.facts(item).labels:
         return
-    if all(_already(cluster, other.docker_id) != item for other in _all_bound(cluster)):
+    if all(_existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
         # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its
         # Docker network then removes the meshd network.
         with suppress(MeshdError):

@@ -42,7 +42,7 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     # Skip containers of `docker compose run`: they have the service's labels, but run another command.
     if labelspec.LABEL in given and not one_off:
         try:
-            services = _place(
+            services = _services_by_endpoint(
                 labelspec.parse(given[labelspec.LABEL], given.get(COMPOSE_SERVICE, "")), networks
             )
         except BadRequest as error:
@@ -65,7 +65,9 @@ def without_service(facts: ContainerFacts, network: Network) -> ContainerFacts:
     )
 
 
-def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:
+def _services_by_endpoint(
+    declaration: Declaration, networks: Mapping[EndpointId, Network]
+) -> dict[EndpointId, Declaration]:
     """Return the service that a container's label declares, for each endpoint that it applies to.
 
     A host port can forward to only one network. So the service's ports are published only on the

@@ -99,11 +99,13 @@ class ContainerNames:
             try:
                 await follow()
             except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
-                failure = _first(errors)
+                failure = _first_exception(errors)
             except* Exception as errors:  # a bug here must not stop the daemon
-                log.error("reading container names failed", exc_info=_first(errors))
+                log.error("reading container names failed", exc_info=_first_exception(errors))
             if is_source:
-                log.info("cannot read container names for now", error=engine.why(failure), seldom=True)
+                log.info(
+                    "cannot read container names for now", error=engine.describe_error(failure), seldom=True
+                )
                 self._failure = failure
                 self.review()
             # Containers lose the cluster's names with the helper, so replace one that had worked at once.
@@ -129,11 +131,11 @@ class ContainerNames:
         if not settings.names:
             return ALARM(
                 f"{UNREAD}, and containers may not resolve the cluster's names: the unit meshd-docker-names "
-                f"does not answer ({engine.why(failure)})",
+                f"does not answer ({engine.describe_error(failure)})",
                 "see journalctl -u 'meshd-docker-names*', and run",
                 remedy="systemctl restart meshd-docker-names.socket",
             )
-        summary = f"{UNREAD}: {settings.socket}: {engine.why(failure)}"
+        summary = f"{UNREAD}: {settings.socket}: {engine.describe_error(failure)}"
         if not isinstance(failure, PermissionError):
             return ALARM(summary, start_docker, remedy=RESTART)
         turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
@@ -163,14 +165,17 @@ class ContainerNames:
                 async with await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET))) as stream:
                     await helperlink.send(stream.socket, b"\n", [theirs])
                     theirs.close()
-                    async with trio.open_nursery() as nursery, contextlib.aclosing(_heard(stream)) as source:
+                    async with (
+                        trio.open_nursery() as nursery,
+                        contextlib.aclosing(_helper_descriptions(stream)) as source,
+                    ):
                         nursery.start_soon(serve, channel)
                         async for endpoints in source:
                             if not settings.docker.names:
                                 await self._describe(endpoints)
                         nursery.cancel_scope.cancel()
         finally:
-            self.proxies.give_up()
+            self.proxies.note_helper_unreachable()
 
     async def describe_early(self, id_: EndpointId, network: str, endpoint: str) -> None:
         """Give a starting container's endpoint its names and labels, if the network's policy needs them.
@@ -207,11 +212,11 @@ class ContainerNames:
         await self._labels.update(container)
 
 
-def _first(error: Exception) -> Exception:
-    return _first(error.exceptions[0]) if isinstance(error, ExceptionGroup) else error
+def _first_exception(error: Exception) -> Exception:
+    return _first_exception(error.exceptions[0]) if isinstance(error, ExceptionGroup) else error
 
 
-async def _heard(stream: trio.SocketStream) -> AsyncGenerator[list[ContainerFacts], None]:
+async def _helper_descriptions(stream: trio.SocketStream) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the container descriptions from the helper program, until it disconnects.
 
     Raises trio.BrokenResourceError, msgspec.DecodeError.

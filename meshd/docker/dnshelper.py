@@ -55,7 +55,7 @@ class DnsHelper:
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
         self._starts = starts.Starts(engine_socket)
-        self._reached = False  # whether Docker's events are being followed
+        self._is_connected = False  # whether Docker's events are being followed
         self._closing = trio.CapacityLimiter(1)
 
     async def run(self) -> None:
@@ -80,13 +80,13 @@ class DnsHelper:
         with contextlib.ExitStack() as stack:
             sockets: list[socket.socket] = []
             try:
-                words = await self._carry_out(request, sockets)
+                words = await self._execute(request, sockets)
                 reply = Reply(request.id, words=words)
             except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
-                reply = Reply(request.id, engine.why(error))
+                reply = Reply(request.id, engine.describe_error(error))
             await self._send(reply, [stack.enter_context(each) for each in sockets])
 
-    async def _carry_out(self, request: Request, sockets: list[socket.socket]) -> list[str] | None:
+    async def _execute(self, request: Request, sockets: list[socket.socket]) -> list[str] | None:
         """Return the words of the reply, and add its sockets to ``sockets``."""
         verb, key = request.verb, request.subject
         if verb == "ping":
@@ -99,9 +99,9 @@ class DnsHelper:
         if verb == "resolvers":
             return await self._resolvers(key)
         if verb in starts.VERBS:
-            return await self._starts.answer(verb, request.subject, is_up=self._reached)
+            return await self._starts.answer(verb, request.subject, is_up=self._is_connected)
         if verb == "joining":
-            return await joining.answer(self._engine, request.subject, is_up=self._reached)
+            return await joining.answer(self._engine, request.subject, is_up=self._is_connected)
         if verb == "release":
             self._release(key)
         elif verb in ("intercept", "await"):
@@ -110,7 +110,7 @@ class DnsHelper:
                 trio.current_time() + APPEAR_S if verb == "await" else -math.inf,
                 trio.Event(),
             )
-            self._try(key)
+            self._try_open(key)
             self._poll.set()
         else:
             if key in self._awaited:
@@ -138,16 +138,16 @@ class DnsHelper:
             await self._poll.wait()
             while self._awaited:
                 for key in [*self._awaited]:
-                    self._try(key)
+                    self._try_open(key)
                 await trio.sleep(POLL_S)
             self._poll = trio.Event()
 
-    def _try(self, key: str) -> None:
+    def _try_open(self, key: str) -> None:
         if identity(key) is not None:
             try:
                 self._open[key] = Interception(key)
             except OSError as error:
-                self._errors[key] = f"{key}: {engine.why(error)}"
+                self._errors[key] = f"{key}: {engine.describe_error(error)}"
         elif trio.current_time() < self._awaited[key][0]:
             return
         else:
@@ -166,8 +166,8 @@ class DnsHelper:
 
     async def _describe(self) -> None:
         async def tell(some: list[sandboxes.Sandbox]) -> None:
-            if not self._reached:
-                self._reached, self._sandboxes = True, sandboxes.Sandboxes()
+            if not self._is_connected:
+                self._is_connected, self._sandboxes = True, sandboxes.Sandboxes()
                 await self._send(EngineState())
             for each in some:
                 self._sandboxes.put(each)
@@ -178,8 +178,8 @@ class DnsHelper:
             try:
                 await sandboxes.follow(self._engine, tell)
             except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
-                trouble = engine.why(errors.exceptions[0])
-            self._reached = False
+                trouble = engine.describe_error(errors.exceptions[0])
+            self._is_connected = False
             await self._send(EngineState(f"{self._engine}: {trouble}"))
             await trio.sleep(RETRY_S)
 

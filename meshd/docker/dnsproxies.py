@@ -17,7 +17,7 @@ from meshd.dns import message
 from meshd.dns.proxy import Proxy
 from meshd.dns.resolvconf import servers
 from meshd.dns.server import Resolver, connections_max
-from meshd.dns.shares import Shares
+from meshd.dns.shares import FairSlots
 from meshd.dns.zone import DOMAIN, Client, contains
 from meshd.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
@@ -84,7 +84,7 @@ class _Container:
             return None if owner.trouble else message.error(request, message.SERVFAIL)
         if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
             return None
-        if ours is None and await self._is_sealed(sandbox, client):
+        if ours is None and await self._is_internal_only(sandbox, client):
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
         return None if ours is None else ours.pack(request)
@@ -103,7 +103,7 @@ class _Container:
             )
         )
 
-    async def _is_sealed(self, sandbox: Sandbox, client: Client) -> bool:
+    async def _is_internal_only(self, sandbox: Sandbox, client: Client) -> bool:
         """Return whether a container whose meshd networks are all internal must get no outside names.
 
         Docker 20.10 would forward its queries from the host. But the container may also have one of Docker's
@@ -182,7 +182,7 @@ class DnsProxies:
         self._containers: dict[str, _Container] = {}
         # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
         self._reported: dict[EndpointId, tuple[str, str]] = {}
-        self._connections = Shares(connections_max(), trio.CancelScope.cancel)
+        self._connections = FairSlots(connections_max(), trio.CancelScope.cancel)
         self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
         self.expected = False  # whether a starting container should wait for the helper
         self.link: HelperLink | None = None
@@ -228,7 +228,7 @@ class DnsProxies:
         self._progress.set()
         self._progress = trio.Event()
 
-    def give_up(self) -> None:
+    def note_helper_unreachable(self) -> None:
         """Note that the helper cannot be reached, so that starting containers do not wait for it."""
         self.expected = False
         self._notify()
@@ -240,7 +240,7 @@ class DnsProxies:
         async with trio.open_nursery() as nursery:
             while True:
                 self._changed = trio.Event()
-                wanted = self._wanted() if self.resolver.serves else {}
+                wanted = self._wanted_containers() if self.resolver.serves else {}
                 if wanted and not self._containers:
                     self._beat_now.set()
                 for key in self._containers.keys() - wanted.keys():
@@ -248,14 +248,14 @@ class DnsProxies:
                 for key, endpoints in wanted.items():
                     if (container := self._containers.get(key)) is None:
                         container = self._containers[key] = _Container(key, self)
-                        nursery.start_soon(self._keep, container)
+                        nursery.start_soon(self._supervise, container)
                     container.endpoints = frozenset(endpoints)
                     container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
                 self._review()
                 self._notify()
                 await self._changed.wait()
 
-    def _wanted(self) -> dict[str, list[EndpointId]]:
+    def _wanted_containers(self) -> dict[str, list[EndpointId]]:
         """Return each container's endpoints by its key, except for containers that are only on the LAN."""
         cluster = self.cluster
         self._reported = {id_: each for id_, each in self._reported.items() if id_ in cluster.attachments}
@@ -316,7 +316,7 @@ class DnsProxies:
             with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
                 await self._beat_now.wait()
 
-    async def _keep(self, container: _Container) -> None:
+    async def _supervise(self, container: _Container) -> None:
         """Run a container's proxy, or check how the container fares without one, until it has left."""
         until = trio.current_time() + STARTING_S
         with container.life:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from meshd.addresses.per_family import who_has
+from meshd.addresses.per_family import endpoints_with_address
 from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
@@ -25,7 +25,7 @@ from meshd.endpoints import amend, reserved
 from meshd.endpoints.attach import attach
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
-from meshd.endpoints.interface import default_routes, routes_inside
+from meshd.endpoints.interface import default_routes, on_link_routes
 from meshd.endpoints.request import AttachRequest, Requester, check
 from meshd.errors import AddressInUse, BadRequest, InUse, NotFound
 from meshd.http.body import convert, decode
@@ -79,10 +79,10 @@ async def not_in_swarm(ctx: DockerContext, _ask: cnm.Empty) -> None:
 # --- networks -----------------------------------------------------------------------------------------------
 async def create_network(ctx: DockerContext, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
-    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _wanted(ask))
+    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(ask))
 
 
-def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
+def _create_arguments(ask: cnm.CreateNetwork) -> CreateArguments:
     options = ask.Options or {}
     generic = convert(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
     pools = [
@@ -92,15 +92,18 @@ def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
     return CreateArguments(
         docker_id=ask.NetworkID,
         options=generic,
-        subnets=tuple(Subnet(str(parse_prefix(pool.Pool, "subnet")), _bare(pool.Gateway)) for pool in pools),
-        aux=tuple(map(_bare, aux)),
+        subnets=tuple(
+            Subnet(str(parse_prefix(pool.Pool, "subnet")), _without_prefix_length(pool.Gateway))
+            for pool in pools
+        ),
+        aux=tuple(map(_without_prefix_length, aux)),
         internal=options.get(cnm.INTERNAL) is True,
         ipv6=options.get(cnm.IPV6) is True,
         ours=all(pool.AddressSpace == ADDRESS_SPACE for pool in pools),
     )
 
 
-def _bare(text: str) -> str:
+def _without_prefix_length(text: str) -> str:
     return text.partition("/")[0]
 
 
@@ -114,14 +117,16 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     """Attach a container that is starting or being connected to the network."""
     cluster = ctx.cluster
     given = ask.Interface or cnm.Addresses()
-    await docker.bind_again(cluster, cluster.writer, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
+    await docker.bind_again(
+        cluster, cluster.writer, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
+    )
     network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
     layout = Layout.of(network)
     said: dict[str, object] = {
-        "network": cluster.networks.shown(network.id) or text_id(network.id),
+        "network": cluster.networks.display_name(network.id) or text_id(network.id),
         "netns": {"cookie": UNKNOWN_NETNS},
         "ifname": PREFIX,
-        "ips": [_bare(ip) for ip in (given.Address, given.AddressIPv6) if ip],
+        "ips": [_without_prefix_length(ip) for ip in (given.Address, given.AddressIPv6) if ip],
         "mac": given.MacAddress or None,
     }
     options = _options(ask)
@@ -129,12 +134,12 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
         # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
         said |= options
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
-    ips = layout.wanted(wanted.request.ips)
-    await _replace(cluster, ctx.endpoint_ctx, network, ips, ask)
+    ips = layout.parse_requested(wanted.request.ips)
+    await _detach_stale_holders(cluster, ctx.endpoint_ctx, network, ips, ask)
     owner = docker.owner(ask.NetworkID, ask.EndpointID)
     kept = await reserved.take(ctx.endpoint_ctx, network, ips)
     requester = Requester(kept.requester if kept else None)
-    if not ips and not cluster.attachments.owned(owner):  # --ipam-driver null
+    if not ips and not cluster.attachments.of_owner(owner):  # --ipam-driver null
         requester = await ctx.requesters.identify(network.id)
     wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
@@ -142,7 +147,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     try:
         found = await attach(ctx.endpoint_ctx, wanted)
     except InUse as error:
-        raise _explained(cluster, ask, error) from None
+        raise _with_ipam_hint(cluster, ask, error) from None
     finally:
         if kept is not None:
             reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, kept.endpoint)
@@ -184,7 +189,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
     return options
 
 
-async def _replace(
+async def _detach_stale_holders(
     tables: Tables,
     endpoint_ctx: EndpointContext,
     network: Item,
@@ -196,15 +201,15 @@ async def _replace(
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
     others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
-    for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(tables, network, ip)):
+    for id_ in dict.fromkeys(id_ for ip in ips for id_ in endpoints_with_address(tables, network, ip)):
         attachment = tables.attachments.get(id_)
         if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
             await detach(endpoint_ctx, id_, force=True)
 
 
-def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
+def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
     """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
-    binding = docker.bound(tables, ask.NetworkID)
+    binding = docker.binding_of(tables, ask.NetworkID)
     if binding is None or binding.ours or not isinstance(error, AddressInUse):
         return error
     return InUse(
@@ -268,7 +273,7 @@ async def oper_info(ctx: DockerContext, ask: cnm.OfEndpoint) -> dict[str, object
     id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
     if id_ is None or (endpoint := tables.endpoints.get(id_)) is None:
         return {"Value": {}}
-    network = tables.networks.shown(endpoint.network) or text_id(endpoint.network)
+    network = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
 
 
@@ -278,7 +283,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
-    await amend.place(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
+    await amend.record_namespace(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
     await ctx.dns_proxies.prepare(ask.SandboxKey)
     await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
@@ -286,8 +291,8 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     network = networks.facts(networks.by_id(cluster, endpoint.network))
     gateway = {4: "", 6: ""}
     static = []
-    there = _routes_there(cluster, id_)
-    for route in (*routes_inside(network, endpoint), *default_routes(network, endpoint)):
+    there = _existing_routes(cluster, id_)
+    for route in (*on_link_routes(network, endpoint), *default_routes(network, endpoint)):
         via = route.via or (_nominal_gateway(network, endpoint, route.dst) if route.dst in ANY_POOLS else "")
         if via:
             gateway[ipaddress.ip_address(via).version] = via
@@ -316,7 +321,8 @@ def _routes_name_server(tables: Tables, resolver: Resolver, id_: EndpointId) -> 
     """
     suitable = {
         each
-        for each in {id_, *tables.attachments.beside(tables.attachments[id_])} & tables.endpoints.keys()
+        for each in {id_, *tables.attachments.in_same_namespace(tables.attachments[id_])}
+        & tables.endpoints.keys()
         if (network := tables.networks.get(tables.endpoints[each].network)) is not None
         and network.driver not in LAN_DRIVERS
         and has_default_route(network)
@@ -336,17 +342,17 @@ def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
     return next((subnet.gateway for subnet in around), "")
 
 
-def _routes_there(tables: Tables, id_: EndpointId) -> set[str]:
+def _existing_routes(tables: Tables, id_: EndpointId) -> set[str]:
     """Return the destinations that the container's other endpoints already route.
 
     Docker refuses to start a container that is given the same route twice.
     """
-    others = tables.attachments.beside(tables.attachments[id_]) - {id_}
+    others = tables.attachments.in_same_namespace(tables.attachments[id_]) - {id_}
     return {
         route.dst
         for other in others & tables.endpoints.keys()
         if (network := tables.networks.get(tables.endpoints[other].network)) is not None
-        for route in routes_inside(network, tables.endpoints[other])
+        for route in on_link_routes(network, tables.endpoints[other])
     }
 
 

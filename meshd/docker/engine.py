@@ -64,7 +64,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     existing: tuple[str, ...] | None = None  # the ids of all such containers, sent once per connection
 
 
-class Plugged(msgspec.Struct, frozen=True):
+class NetworkAttachment(msgspec.Struct, frozen=True):
     """One of a container's networks, as Docker shows it."""
 
     EndpointID: str = ""
@@ -83,7 +83,7 @@ class Plugged(msgspec.Struct, frozen=True):
 class Settings(msgspec.Struct, frozen=True):
     """A container's networks by name, and the path of its network namespace."""
 
-    Networks: dict[str, Plugged] | None = None
+    Networks: dict[str, NetworkAttachment] | None = None
     SandboxKey: str = ""
 
 
@@ -131,7 +131,7 @@ class Container(msgspec.Struct, frozen=True):
     ResolvConfPath: str = ""
 
 
-class Listed(msgspec.Struct, frozen=True):
+class ContainerSummary(msgspec.Struct, frozen=True):
     """One element of GET /containers/json."""
 
     Id: str
@@ -198,7 +198,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
         events = Exchange(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
-        for listed in await get(path, "/containers/json", list[Listed]):
+        for listed in await get(path, "/containers/json", list[ContainerSummary]):
             running[listed.Id] = await _inspect(path, listed.Id)
             yield running[listed.Id].endpoints
         for facts in await _inventory(path):
@@ -234,7 +234,7 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     Returns [] if Docker cannot list them, for example because there are thousands.
     """
     try:
-        listed = await get(path, "/containers/json?all=true", list[Listed])
+        listed = await get(path, "/containers/json?all=true", list[ContainerSummary])
     except (Refused, trio.TooSlowError):
         return []
     labelled = [each for each in listed if _is_labelled(each.Labels)]
@@ -253,7 +253,7 @@ async def _inspect(path: str, container: str) -> _Running:
     except Refused:
         return _Running([])
     except trio.TooSlowError as error:  # dockerd is stuck starting or stopping it, perhaps for ever
-        log.info("could not name the container's endpoint", container=container, error=why(error))
+        log.info("could not name the container's endpoint", container=container, error=describe_error(error))
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
@@ -323,7 +323,7 @@ def _signal_number(text: str) -> int:
     return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
-def names_of(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]]:
+def names_of(container: Container, plugged: NetworkAttachment) -> tuple[str, tuple[str, ...]]:
     """Return an endpoint's name ("" if --driver-opt named it) and aliases. Invalid names are skipped."""
     name, options = container.Name.removeprefix("/"), plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
@@ -331,7 +331,7 @@ def names_of(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ..
     return "" if "name" in options or not NAME.fullmatch(name) else name, tuple(aliases[:ALIASES_MAX])
 
 
-def why(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Describe an error of a request, for the operator."""
     if isinstance(error, trio.TooSlowError):
         return "no answer in time"

@@ -69,9 +69,9 @@ class Interception:
 
     def __init__(self, key: str) -> None:
         self._key, self._inode = key, identity(key)
-        with contextlib.ExitStack() as stack, _inside(key):
+        with contextlib.ExitStack() as stack, _in_namespace(key):
             self.listeners = [
-                stack.enter_context(_moved_up(socket.socket(socket.AF_INET, kind)))
+                stack.enter_context(_with_high_fd(socket.socket(socket.AF_INET, kind)))
                 for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
             ]
             for each in self.listeners:
@@ -80,7 +80,7 @@ class Interception:
             self.listeners[1].listen()
             udp, tcp = (each.getsockname()[1] for each in self.listeners)
             script = _TABLE.format(ip=DOCKER_RESOLVER, udp=udp, tcp=tcp, alive=ALIVE_S, bypass=BYPASS)
-            stack.enter_context(_moved_up(ownedtable.load(script)))
+            stack.enter_context(_with_high_fd(ownedtable.load(script)))
             self._open = stack.pop_all()
 
     def is_stale(self) -> bool:
@@ -89,7 +89,7 @@ class Interception:
 
     def client(self, kind: int, *, bypass: bool) -> socket.socket:
         """Open a socket in the namespace. With ``bypass``, its queries reach Docker. Raises OSError."""
-        with _inside(self._key):
+        with _in_namespace(self._key):
             sock = socket.socket(socket.AF_INET, kind)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, BYPASS_PRIORITY if bypass else 0)
         return sock
@@ -100,7 +100,7 @@ class Interception:
 
 
 @contextlib.contextmanager
-def _inside(key: str) -> Iterator[None]:
+def _in_namespace(key: str) -> Iterator[None]:
     if not KEY.fullmatch(key):
         raise OSError(errno.EINVAL, "not one of Docker's network namespaces")
     with contextlib.ExitStack() as stack:
@@ -116,6 +116,6 @@ def _enter(namespace: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _moved_up(sock: socket.socket) -> socket.socket:
+def _with_high_fd(sock: socket.socket) -> socket.socket:
     with sock:
         return socket.socket(fileno=fcntl.fcntl(sock, fcntl.F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR))

@@ -12,7 +12,7 @@ import ipaddress
 from functools import partial
 from typing import NamedTuple
 
-from meshd.addresses.per_family import who_has
+from meshd.addresses.per_family import endpoints_with_address
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
 from meshd.docker.context import DockerContext
@@ -21,7 +21,7 @@ from meshd.docker.engine import NAME
 from meshd.endpoints import reserved
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, release_vanished
-from meshd.endpoints.reclaim import gone
+from meshd.endpoints.reclaim import with_dead_container
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item
 from meshd.networks import networks
@@ -79,7 +79,7 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.PoolGive
         found = networks.resolve(cluster, name)
         subnet = _subnet(found, wanted, 6 if ask.V6 else 4)
     else:
-        subnet = wanted or _free(cluster, ask.V6)
+        subnet = wanted or _random_free_prefix(cluster, ask.V6)
         found = binding.with_subnets(cluster, [str(subnet)])
     if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
@@ -108,7 +108,7 @@ def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
     raise BadRequest(what, "Docker 28 or later can create an IPv6-only network: --ipv4=false --ipv6")
 
 
-def _free(cluster: Cluster, v6: bool) -> Prefix:
+def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
     """Pick a random unused prefix. Raises Unavailable."""
     taken = taken_prefixes(cluster.claims, cluster.hosts.values())
     pools, draw = cluster.settings.pools, cluster.entropy(ID_BYTES)
@@ -124,7 +124,7 @@ def _gateway(item: Item, subnet: Prefix) -> str:
 async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[str, object]:
     """Return the gateway's address, or reserve an address for the CreateEndpoint call that follows."""
     pool = Pool.parse(ask.PoolID)
-    wanted = _wanted(ask.Address, pool.subnet)
+    wanted = _parse_requested(ask.Address, pool.subnet)
     gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
     try:
         item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
@@ -149,11 +149,11 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
     else:
         want = None if wanted is None else wanted.packed
         if want is not None:
-            await _give_up(ctx.cluster, ctx.endpoint_ctx, item, want)
+            await _detach_stale_holder(ctx.cluster, ctx.endpoint_ctx, item, want)
         name = _container_name(ask)
         identify = partial(ctx.requesters.identify, item.id, name)
         found = await reserved.reserve(ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify)
-        ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
+        ip = next(ip for ip in found.allocation.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may
         # differ.
@@ -167,7 +167,7 @@ def _container_name(ask: cnm.RequestAddress) -> str:
     return name if isinstance(name, str) and NAME.fullmatch(name) else ""
 
 
-def _wanted(text: str, subnet: Prefix) -> Ip | None:
+def _parse_requested(text: str, subnet: Prefix) -> Ip | None:
     if not text:
         return None
     address = parse_address(text.partition("/")[0], "address ")
@@ -189,17 +189,20 @@ def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     return there
 
 
-async def _give_up(cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, ip: bytes) -> None:
+async def _detach_stale_holder(
+    cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, ip: bytes
+) -> None:
     """Detach a stale Docker endpoint that holds the address ``ip``.
 
     Docker forgets an endpoint without deleting it if dockerd was killed or meshd was down. The endpoint is
     stale if its link disappeared with the container, or was moved back to the host.
     """
-    for id_ in who_has(cluster, item, ip):
+    for id_ in endpoints_with_address(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
             await release_vanished(
-                endpoint_ctx, await gone(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_])
+                endpoint_ctx,
+                await with_dead_container(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_]),
             )
         if attachment is None or not attachment.owner.startswith(f"{binding.OWNER}/"):
             continue
@@ -229,4 +232,4 @@ async def release_address(ctx: DockerContext, ask: cnm.ReleaseAddress) -> None:
         return
     if item is not None:
         reserved.drop(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
-        await _give_up(cluster, ctx.endpoint_ctx, item, address.packed)
+        await _detach_stale_holder(cluster, ctx.endpoint_ctx, item, address.packed)

@@ -72,7 +72,9 @@ async def _describe(path: str, asked: Question) -> ContainerFacts | None:
     members = (network.Containers or {}).values()
     name = next((each.Name for each in members if each.EndpointID == asked.endpoint), "")
     named = msgspec.json.encode({"name": [f"^/{name.replace('.', '[.]')}$"]}).decode()
-    listed = await engine.get(path, f"/containers/json?all=true&filters={quote(named)}", list[engine.Listed])
+    listed = await engine.get(
+        path, f"/containers/json?all=true&filters={quote(named)}", list[engine.ContainerSummary]
+    )
     if len(listed) != 1:
         return None
     id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", _Info)).DockerRootDir

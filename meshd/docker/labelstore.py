@@ -47,7 +47,7 @@ class LabelStore:
                     log.warning("cannot update the saved labels of containers", error=why, seldom=True)
 
     def _update(self, facts: ContainerFacts) -> None:
-        with files.refusals(self._folder):
+        with files.as_state_errors(self._folder):
             if facts.existing is not None:
                 self._keep_only(set(facts.existing))
             elif facts.removed:

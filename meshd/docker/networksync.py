@@ -54,11 +54,11 @@ class NetworkSync:
         if not cluster.settings.docker.sync_networks:
             cluster.alarms.clear(OUT_OF_STEP)
             self._due = 0.0
-        elif now >= self._due and not self._running and cluster.ready and self._knows_all(now):
+        elif now >= self._due and not self._running and cluster.ready and self._knows_all_networks(now):
             self._running, self._due = True, now + RECHECK_S
             cluster.tasks.background(self._sync)
 
-    def _knows_all(self, now: float) -> bool:
+    def _knows_all_networks(self, now: float) -> bool:
         """Return whether this host knows all networks: its records match its peers', or it is alone."""
         cluster = self._cluster
         return cluster.node.in_sync(now) or (len(cluster.members) == 1 and not cluster.settings.gossip.seeds)
@@ -66,7 +66,7 @@ class NetworkSync:
     async def _sync(self) -> None:
         try:
             with trio.fail_after(ANSWER_S):
-                reason = _problem(await self._output())
+                reason = _failure_reason(await self._output())
         except trio.TooSlowError:
             reason = f"Docker did not answer within {ANSWER_S:g} s"
         except (OSError, trio.BrokenResourceError, MeshdError) as error:
@@ -99,7 +99,7 @@ class NetworkSync:
         return output
 
 
-def _problem(output: bytes) -> str | None:
+def _failure_reason(output: bytes) -> str | None:
     """Return the reason if the output of `meshctl docker sync` shows a failure, otherwise None."""
     lines = output.decode(errors="replace").splitlines()
     errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]

@@ -33,7 +33,7 @@ class Method(NamedTuple):
     verb: str = ""  # the call's name in the audit log; "" if successful calls are not logged
 
 
-def _always(answer: dict[str, Any]) -> Method:
+def _constant_method(answer: dict[str, Any]) -> Method:
     async def call(_ctx: DockerContext, _ask: cnm.Empty) -> dict[str, Any]:
         return answer
 
@@ -43,7 +43,7 @@ def _always(answer: dict[str, Any]) -> Method:
 METHODS: dict[str, Method] = {
     "/Plugin.Activate": Method(cnm.Empty, driver.activate),
     # With Scope "global", Swarm would manage the networks, and Swarm does not accept this kind of driver.
-    "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
+    "/NetworkDriver.GetCapabilities": _constant_method({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
     "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
     "/NetworkDriver.CreateEndpoint": Method(cnm.CreateEndpoint, driver.create_endpoint, "docker-attach"),
@@ -53,16 +53,18 @@ METHODS: dict[str, Method] = {
     "/NetworkDriver.Leave": Method(cnm.OfEndpoint, driver.leave),
     "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, ports.program, "docker-publish"),
     "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
-    "/NetworkDriver.DiscoverNew": _always({}),  # hosts are discovered by gossip
-    "/NetworkDriver.DiscoverDelete": _always({}),
+    "/NetworkDriver.DiscoverNew": _constant_method({}),  # hosts are discovered by gossip
+    "/NetworkDriver.DiscoverDelete": _constant_method({}),
     "/NetworkDriver.AllocateNetwork": Method(cnm.Empty, driver.not_in_swarm),
     "/NetworkDriver.FreeNetwork": Method(cnm.Empty, driver.not_in_swarm),
-    "/IpamDriver.GetCapabilities": _always({"RequiresMACAddress": False, "RequiresRequestReplay": False}),
-    "/IpamDriver.GetDefaultAddressSpaces": _always(
+    "/IpamDriver.GetCapabilities": _constant_method(
+        {"RequiresMACAddress": False, "RequiresRequestReplay": False}
+    ),
+    "/IpamDriver.GetDefaultAddressSpaces": _constant_method(
         {"LocalDefaultAddressSpace": driver.ADDRESS_SPACE, "GlobalDefaultAddressSpace": driver.ADDRESS_SPACE}
     ),
     "/IpamDriver.RequestPool": Method(cnm.RequestPool, ipam.request_pool),
-    "/IpamDriver.ReleasePool": _always({}),  # pools are not stored
+    "/IpamDriver.ReleasePool": _constant_method({}),  # pools are not stored
     "/IpamDriver.RequestAddress": Method(cnm.RequestAddress, ipam.request_address, "docker-address"),
     "/IpamDriver.ReleaseAddress": Method(cnm.ReleaseAddress, ipam.release_address),
 }
@@ -120,7 +122,7 @@ class CnmApi:
 
         def record(result: str, error: str = "") -> None:
             verb = method.verb or request.path[1:]
-            audit(self.log, request.peer, verb, _object_of(request.body), started, result, error)
+            audit(self.log, request.peer, verb, _audit_object(request.body), started, result, error)
 
         try:
             if not self.access.may_change(request.peer):
@@ -137,7 +139,7 @@ class CnmApi:
         return _answer({} if answer is None else answer)
 
 
-def _object_of(body: bytes) -> str:
+def _audit_object(body: bytes) -> str:
     try:
         said = decode(body, dict[str, Any])
     except MeshdError:

@@ -17,7 +17,7 @@ from meshd.endpoints import amend, publish
 from meshd.errors import BadRequest
 from meshd.http.body import convert
 from meshd.model import EndpointId
-from meshd.plan.publish import Publication, check_count, readable
+from meshd.plan.publish import Publication, check_count, parse_known
 from meshd.runtime.tables import Tables
 
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
@@ -70,7 +70,7 @@ async def revoke(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
 def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
     """Return another endpoint of the container that has published ports and is on a different network."""
     network = tables.endpoints[id_].network
-    for sibling in tables.attachments.beside(tables.attachments[id_]):
+    for sibling in tables.attachments.in_same_namespace(tables.attachments[id_]):
         endpoint = tables.endpoints.get(sibling)
         if endpoint is not None and endpoint.network != network and endpoint.published:
             return sibling
@@ -78,7 +78,7 @@ def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
 
 
 def _published(tables: Tables, id_: EndpointId) -> list[Publication]:
-    return [*readable(tables.endpoints[id_].published)]
+    return [*parse_known(tables.endpoints[id_].published)]
 
 
 def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.addresses.per_family import who_has
+from meshd.addresses.per_family import endpoints_with_address
 from meshd.docker import binding, engine, joining, starts
 from meshd.docker.datadir import Installation
 from meshd.docker.dnsproxies import JOIN_S, DnsProxies
@@ -28,7 +28,7 @@ from meshd.docker.starts import Question, Starting, Survey
 from meshd.endpoints import amend
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
-from meshd.endpoints.reclaim import gone
+from meshd.endpoints.reclaim import with_dead_container
 from meshd.endpoints.request import Requester
 from meshd.errors import MeshdError, StateError
 from meshd.model import ContainerRef, EndpointId, FormerAddress, NetworkId, text_ip
@@ -69,7 +69,11 @@ class Requesters:
             free = [each for each in formers.on(network, RUNTIME) if formers.is_free(each)]
             survey = await self._survey(free)
             starting = survey.starting if survey else ()
-            container = self._named(name, starting) if name else await self._next(network, starting)
+            container = (
+                self._reference_by_name(name, starting)
+                if name
+                else await self._longest_waiting(network, starting)
+            )
             if container is None and survey is not None:
                 container = await self._locked(survey.unseen, network)
         if container is None:
@@ -79,7 +83,7 @@ class Requesters:
         # The container's last endpoint still exists if meshd was down when the container stopped.
         await release_vanished(
             self._endpoint_ctx,
-            await gone(
+            await with_dead_container(
                 cluster,
                 cluster.reconciler,
                 cluster.kernel,
@@ -89,12 +93,12 @@ class Requesters:
         )
         own = formers.of(network, container, DOCKER_IFNAME)
         taken = own and not any(map(formers.is_free, own))
-        return Requester(container, [*own, *(self._vacated(network) if taken else ())])
+        return Requester(container, [*own, *(self._vacated_addresses(network) if taken else ())])
 
-    def _named(self, name: str, starting: Sequence[Starting]) -> ContainerRef:
+    def _reference_by_name(self, name: str, starting: Sequence[Starting]) -> ContainerRef:
         return _reference(next((each.id for each in starting if each.name == name), ""), name)
 
-    async def _next(self, network: NetworkId, starting: Sequence[Starting]) -> ContainerRef | None:
+    async def _longest_waiting(self, network: NetworkId, starting: Sequence[Starting]) -> ContainerRef | None:
         """Choose the container that has waited longest for an address on a network."""
 
         def attributed(each: Starting) -> set[NetworkId]:
@@ -141,10 +145,10 @@ class Requesters:
             for text in container.addresses:
                 with contextlib.suppress(ValueError, MeshdError):  # the address is on another network
                     ip = ipaddress.ip_address(text).packed
-                    found += who_has(cluster, networks.by_id(cluster, network), ip)
+                    found += endpoints_with_address(cluster, networks.by_id(cluster, network), ip)
         return [id_ for id_ in found if id_ in cluster.attachments]
 
-    def _vacated(self, network: NetworkId) -> list[FormerAddress]:
+    def _vacated_addresses(self, network: NetworkId) -> list[FormerAddress]:
         """Return the former addresses of running containers, which are free if those got other ones."""
         formers = self._endpoint_ctx.former_addresses.on(network, RUNTIME)
         return [each for each in formers if each.container.automatic and self._is_on(each.container, network)]
@@ -207,7 +211,7 @@ class Requesters:
                     return await starts.Starts(settings.socket).answer(verb, subject, is_up=True)
         except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
             say = log.warning if verb == "survey" and proxies.link is not None else log.info
-            say("cannot tell which container is starting", error=engine.why(error), seldom=True)
+            say("cannot tell which container is starting", error=engine.describe_error(error), seldom=True)
         return None
 
     async def described(self, container: Sequence[ContainerFacts], endpoints: Sequence[EndpointId]) -> None:

@@ -53,13 +53,13 @@ class Sandboxes:
         """Add, replace or remove a container."""
         if (before := self._by_container.pop(sandbox.container, None)) is not None:
             self.by_key.pop(before.key, None)
-            for name in _named(before):
+            for name in _name_keys(before):
                 self._names[name].discard(before.container)
                 if not self._names[name]:
                     del self._names[name]
         if sandbox.key:
             self.by_key[sandbox.key] = self._by_container[sandbox.container] = sandbox
-            for name in _named(sandbox):
+            for name in _name_keys(sandbox):
                 self._names.setdefault(name, set()).add(sandbox.container)
 
     def holders(self, asker: Sandbox, name: str) -> Iterator[tuple[str, Sandbox]]:
@@ -69,7 +69,7 @@ class Sandboxes:
                 yield network, self._by_container[container]
 
 
-def _named(sandbox: Sandbox) -> set[tuple[str, str]]:
+def _name_keys(sandbox: Sandbox) -> set[tuple[str, str]]:
     return {(network, name) for network, names in sandbox.names.items() for name in names}
 
 
@@ -99,7 +99,7 @@ async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) ->
     async with await trio.open_unix_socket(path) as stream, trio.open_nursery() as nursery:
         events = engine.Exchange(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
-        listed = await engine.get(path, "/containers/json", list[engine.Listed])
+        listed = await engine.get(path, "/containers/json", list[engine.ContainerSummary])
         await tell([found for each in listed for found in await describe(each.Id)])
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
@@ -130,7 +130,7 @@ async def _inspect(path: str, container: str) -> Sandbox | None:
     )
 
 
-def _names(container: str, network: str, plugged: engine.Plugged) -> list[str]:
+def _names(container: str, network: str, plugged: engine.NetworkAttachment) -> list[str]:
     if network == DEFAULT_BRIDGE:
         return []
     short = {container.removeprefix("/"), *(plugged.Aliases or ()), *(plugged.DNSNames or ())}

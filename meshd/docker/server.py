@@ -12,9 +12,9 @@ from meshd.docker import plugin
 from meshd.docker.context import DockerContext
 from meshd.errors import MeshdError
 from meshd.http.credentials import Access
-from meshd.http.listen import Listeners, stand
+from meshd.http.listen import Listeners, open_listeners
 from meshd.http.server import ApiServer, Server
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 
 log = structlog.get_logger("meshd.api")
 
@@ -38,10 +38,10 @@ class DockerServer:
         path: str,
         passed: Sequence[socket.socket],
         troubled: Callable[[str], None],
-        loop: Loop | None = None,
+        loop: Heartbeat | None = None,
     ) -> None:
         access = Access(os.geteuid(), None)
-        self._loop = loop or Loop()
+        self._loop = loop or Heartbeat()
         self._server = Server(
             plugin.CnmApi(ctx, access).handle, access.may_change, refuse=plugin.refuse,
             body_max_bytes=BODY_MAX_BYTES, connections=CONNECTIONS, loop=self._loop,
@@ -57,21 +57,21 @@ class DockerServer:
 
         ``task_status.started()`` is called once the server is serving, or has found that it cannot serve yet.
         """
-        standing = self._stand()
+        standing = self._listen()
         if standing is None:
             task_status.started()
             task_status = trio.TASK_STATUS_IGNORED
         while standing is None:
-            self._loop.goes_round()
+            self._loop.beat()
             with trio.move_on_after(min(RETRY_S, self._loop.every_s)):
                 await self._stopping.wait()
                 return
-            standing = self._stand()
+            standing = self._listen()
         log.info("serving the Docker plugin socket", path=self._path)
         self._serving = ApiServer(standing, self._server)
         await self._serving.serve(task_status)
 
-    def _stand(self) -> Listeners | None:
+    def _listen(self) -> Listeners | None:
         """Start listening, and return the listeners.
 
         Returns None if Docker's plugin directory is missing, or if listening fails. A failure is also
@@ -80,7 +80,7 @@ class DockerServer:
         try:
             if not self._passed and not Path(self._path).parent.is_dir():
                 return None
-            standing = stand(self._path, DOCKER_MODE, None, self._passed)
+            standing = open_listeners(self._path, DOCKER_MODE, None, self._passed)
         # PermissionError: if dockerd created /run/docker, only root may access that directory.
         except (MeshdError, PermissionError) as error:
             why = error.what if isinstance(error, MeshdError) else f"{self._path}: {error.strerror}"

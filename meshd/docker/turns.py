@@ -130,7 +130,7 @@ class Turns:
             for container, lease in [*self._leases.items()]:
                 try:
                     if container != self._current and container not in self._queue:
-                        self._tend(container, lease)
+                        self._handle_lease(container, lease)
                 except OSError:
                     self._drop(container)
             self._advance()
@@ -141,7 +141,7 @@ class Turns:
                 for container in [id_ for id_, lease in self._leases.items() if not lease.files.saved_ns()]:
                     self._drop(container)
 
-    def _tend(self, container: str, lease: _Lease) -> None:
+    def _handle_lease(self, container: str, lease: _Lease) -> None:
         """Queue a container that is starting. Let every other open() proceed, and take the lease again."""
         if not lease.is_held:
             lease.take()

@@ -41,15 +41,17 @@ log = structlog.get_logger()
 ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
-def lost(tables: Tables) -> list[EndpointId]:
+def without_attachment(tables: Tables) -> list[EndpointId]:
     """List the endpoints that a record places on this host, but that have no attachment here."""
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
-def undecided(tables: Tables, adoption: Adoption) -> bool:
+def adoption_pending(tables: Tables, adoption: Adoption) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
     on = (each.network for each in adoption.waiting.values())
-    return any(id_ not in tables.kept or id_ in tables.networks for id_ in on) or bool(lost(tables))
+    return any(id_ not in tables.kept or id_ in tables.networks for id_ in on) or bool(
+        without_attachment(tables)
+    )
 
 
 async def at_start(ctx: EndpointContext) -> None:
@@ -63,12 +65,14 @@ async def at_start(ctx: EndpointContext) -> None:
     cluster.locks.left.update(id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at))
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
     plugged = {at.host_if for at in cluster.attachments.values() if at.boot_id == cluster.boot_id}
-    strange = [name for name, link in links.items() if names.alias_whose(link.alias) and name not in plugged]
+    strange = [
+        name for name, link in links.items() if names.endpoint_in_alias(link.alias) and name not in plugged
+    ]
     if not strange and not any(_is_unknown_bridge(cluster, link) for link in links.values()):
         return
     await _read(cluster, cluster.reconciler, cluster.kernel, cluster.clock, ctx.adoption, strange)
     try:
-        await _decide(ctx, in_sync=False)
+        await _adopt_ready(ctx, in_sync=False)
     finally:
         records = _records(cluster, ctx.adoption)
         if not all(_has_ended(records.get(device)) for device in ctx.adoption.waiting):
@@ -97,14 +101,14 @@ async def _read(
     ours = dump.ours
     ours.elements = await ask(kernel.held_elements)
     far_ends = {name: await ask(kernel.far_end, name) for name in strange if name in ours.links}
-    running = recovered.running(ours, tables.mark, far_ends, dump.devices)
+    running = recovered.running_endpoints(ours, tables.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
     if adoption.may_be_old:
         adoption.outdated = {item.id: item.version for _, item in _candidates(tables, adoption) if item.dead}
     adoption.networks = recovered.networks(ours, tables.mark, tables.me, clock.wall_ms())
     tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
-    adoption.knew_others = recovered.knew_others(ours, (facts.vtep for facts in tables.hosts.values()))
+    adoption.knew_others = recovered.had_peers(ours, (facts.vtep for facts in tables.hosts.values()))
 
 
 async def adopt(ctx: EndpointContext) -> None:
@@ -115,14 +119,14 @@ async def adopt(ctx: EndpointContext) -> None:
     cluster = ctx.cluster
     adoption = ctx.adoption
     if adoption.waiting or adoption.networks:
-        await _decide(ctx, in_sync=True)
+        await _adopt_ready(ctx, in_sync=True)
         unknown = {each.network for each in adoption.waiting.values()}
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
         cluster.alarms.clear(ADOPTING)
-    await _settle_lost(ctx)
+    await _resolve_unattached(ctx)
     for host in originals.former_identities(cluster):
         for id_ in [*cluster.endpoints.of(host)]:
-            await originals.hand_over(cluster, id_)
+            await originals.copy_original(cluster, id_)
     report_outcome(cluster, cluster.alarms, ctx.adoption)
 
 
@@ -132,7 +136,7 @@ def adopt_no_more(cluster: Cluster, adoption: Adoption) -> None:
     cluster.keep((), encrypted=False)
 
 
-async def _decide(ctx: EndpointContext, *, in_sync: bool) -> None:
+async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
     """Adopt the networks and endpoints that can be adopted now.
 
     An endpoint is given up if its container has exited, or if an existing record contradicts it.
@@ -194,7 +198,7 @@ async def _drop_ended(tables: Tables, reconciler: Reconciler, kernel: Namespace,
 async def _release_ended(ctx: EndpointContext) -> None:
     """Release endpoints whose device is gone, so that their addresses and ports do not block an adoption."""
     cluster = ctx.cluster
-    ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
+    ends = {id_: (names.veth(id_), 0) for id_ in without_attachment(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, dict(ends.values()))
@@ -226,11 +230,11 @@ def _records(tables: Tables, adoption: Adoption) -> dict[str, Item]:
     return found
 
 
-async def _settle_lost(ctx: EndpointContext) -> None:
+async def _resolve_unattached(ctx: EndpointContext) -> None:
     """Adopt or release this host's endpoints that have a record from a peer, but no attachment here."""
     cluster = ctx.cluster
     ask = cluster.reconciler.in_kernel_thread
-    for id_ in lost(cluster):
+    for id_ in without_attachment(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
         # Without a network record the driver is unknown: the endpoint may be a macvlan, which has no veth.
@@ -241,6 +245,6 @@ async def _settle_lost(ctx: EndpointContext) -> None:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, ctx.adoption, found, item_of(cluster, id_))
             continue
-        await originals.hand_over(cluster, id_)
+        await originals.copy_original(cluster, id_)
         log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))
         await detach(ctx, id_)

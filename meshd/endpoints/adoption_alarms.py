@@ -31,9 +31,9 @@ def report_waiting(alarms: Alarms) -> None:
 def report_outcome(tables: Tables, alarms: Alarms, adoption: Adoption) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
-    if named := _nameless(adoption, tables.networks):
+    if named := _list_unnamed(adoption, tables.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
-    if named := _nameless(adoption, tables.endpoints):
+    if named := _list_unnamed(adoption, tables.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
     alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
@@ -45,7 +45,7 @@ def report_outcome(tables: Tables, alarms: Alarms, adoption: Adoption) -> None:
     alarms.update(KEPT, kept if tables.kept else None)
 
 
-def _nameless(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
+def _list_unnamed(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
     """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
     adopted = (id_ for id_ in adoption.written if id_ in records)
     return text_first(
@@ -53,7 +53,7 @@ def _nameless(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -
     )
 
 
-def cut_off(alarms: Alarms, adoption: Adoption, devices: Sequence[str]) -> None:
+def report_deleted_devices(alarms: Alarms, adoption: Adoption, devices: Sequence[str]) -> None:
     """Report that container devices without a record were deleted.
 
     An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an

@@ -7,12 +7,12 @@ import msgspec
 import trio
 
 from meshd.endpoints import publish
-from meshd.endpoints.records import following, own_item
+from meshd.endpoints.records import next_version, own_item
 from meshd.errors import NotFound
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.networks import networks
 from meshd.plan.changes import ops
-from meshd.plan.publish import Publication, recorded
+from meshd.plan.publish import Publication, stored_form
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.locks import Locks
@@ -20,7 +20,7 @@ from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 
 
-async def place(
+async def record_namespace(
     tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, netns: str
 ) -> None:
     """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
@@ -31,15 +31,15 @@ async def attachment(
     tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, **fields: object
 ) -> None:
     """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
-    if (before := tables.attachments.get(endpoint_id)) is None or _with(before, fields) == before:
+    if (before := tables.attachments.get(endpoint_id)) is None or _with_fields(before, fields) == before:
         return
-    async with locks.plugging(endpoint_id):
+    async with locks.endpoint_lock(endpoint_id):
         item = tables.store.get(Kind.ATTACHMENT, endpoint_id)
         if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
-            await writer.commit([following(tables, writer, item, _with(item.body, fields))])
+            await writer.commit([next_version(tables, writer, item, _with_fields(item.body, fields))])
 
 
-def _with(body: Attachment, fields: Mapping[str, object]) -> Attachment:
+def _with_fields(body: Attachment, fields: Mapping[str, object]) -> Attachment:
     return msgspec.structs.replace(body, **fields)
 
 
@@ -77,18 +77,18 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
     """
     async with AsyncExitStack() as locks:
         for endpoint_id in sorted(ports):
-            await locks.enter_async_context(cluster.locks.plugging(endpoint_id))
+            await locks.enter_async_context(cluster.locks.endpoint_lock(endpoint_id))
         changed = []
         for endpoint_id, published in ports.items():
             item = own_item(cluster, endpoint_id)
             if item is None or not isinstance(item.body, Endpoint):
                 return
-            texts = tuple(map(str, recorded(published)))
+            texts = tuple(map(str, stored_form(published)))
             if texts != item.body.published:
                 changed.append((item, msgspec.structs.replace(item.body, published=texts)))
         if changed:
             await cluster.writer.commit(
-                [following(cluster, cluster.writer, item, body) for item, body in changed]
+                [next_version(cluster, cluster.writer, item, body) for item, body in changed]
             )
     await cluster.reconciler.settled()
 
@@ -98,12 +98,12 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
 
     Raises NotFound, or Unavailable on a disk error.
     """
-    async with cluster.locks.plugging(endpoint_id):
+    async with cluster.locks.endpoint_lock(endpoint_id):
         item = own_item(cluster, endpoint_id)
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
         if (changed := change(item.body)) != item.body:
-            await cluster.writer.commit([following(cluster, cluster.writer, item, changed)])
+            await cluster.writer.commit([next_version(cluster, cluster.writer, item, changed)])
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:

@@ -22,9 +22,9 @@ from meshd.addresses.obtain import Recipient
 from meshd.endpoints import firstsync, hostaccess, inherited, lan, publish
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release
-from meshd.endpoints.kernel_errors import delete_link, device_of, explained, refusals
+from meshd.endpoints.kernel_errors import delete_link, device_of, failures_of, with_explanation
 from meshd.endpoints.limits import check_ports
-from meshd.endpoints.reattach import renew_device, same
+from meshd.endpoints.reattach import matching_endpoint, renew_device
 from meshd.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
 from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
@@ -41,10 +41,10 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import Allotted, filed, known_by
-from meshd.state.attachments import place_of
+from meshd.state.addresses.singles import Allocation, reuse_index, tombstone_index
+from meshd.state.attachments import namespace_and_ifname
 from meshd.state.networks import allowed
-from meshd.state.networks.lan import LAN_DRIVERS, article, is_routed
+from meshd.state.networks.lan import LAN_DRIVERS, is_routed, with_article
 
 log = structlog.get_logger("meshd.attach")
 
@@ -62,14 +62,14 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
     if request.netns.boot_id not in ("", cluster.boot_id):
         what = "netns.boot_id: the namespace belongs to another boot or host"
         raise BadRequest(what, "send the request to the daemon on the namespace's host")
-    place = place_of(request.netns.cookie, request.ifname, wanted.owner)
-    async with cluster.locks.place(place):
+    place = namespace_and_ifname(request.netns.cookie, request.ifname, wanted.owner)
+    async with cluster.locks.interface_lock(place):
         await twins.wait_for_isolations(cluster, request.network)
         network = networks.resolve(cluster, request.network)
         await inherited.refresh(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
         for there in cluster.attachments.at(cluster.boot_id, place):
             if there in cluster.endpoints:
-                found = same(cluster, there, network, wanted)
+                found = matching_endpoint(cluster, there, network, wanted)
                 return (
                     await renew_device(cluster, ctx.adoption, found)
                     if there in cluster.reconciler.orphans()
@@ -81,7 +81,7 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
         if wanted.allow and facts.driver not in allowed.DRIVERS:
-            what = f"allow: {article(facts.driver)} network like {facts.name} is not filtered by meshd"
+            what = f"allow: {with_article(facts.driver)} network like {facts.name} is not filtered by meshd"
             raise BadRequest(what, "omit it")
         try:
             return await _create(ctx, network, wanted)
@@ -95,7 +95,7 @@ class _Reserved(NamedTuple):
     """The resources reserved for a new endpoint."""
 
     id: EndpointId
-    allotted: Allotted
+    allocation: Allocation
     mac: bytes
     where: lan.ChosenParent | None  # the parent interface, on a macvlan or ipvlan network
     warnings: tuple[str, ...]
@@ -106,10 +106,10 @@ async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
         reserved = await _reserve(ctx, network, wanted, until_recorded)
-        new, where = _described(cluster, cluster.clock, network, wanted, reserved), reserved.where
+        new, where = _build_records(cluster, cluster.clock, network, wanted, reserved), reserved.where
         try:
             await hostaccess.keep(ctx, network)
-            async with cluster.locks.plugging(new.id):
+            async with cluster.locks.endpoint_lock(new.id):
                 if item_of(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
                     await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
@@ -146,25 +146,27 @@ async def _reserve(
         publish.reserved(cluster, cluster.locks, ctx.address_ctx.served, wanted.published, id_)
     )
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
-    ips, mac, where = layout.wanted(wanted.request.ips), wanted.mac, None
+    ips, mac, where = layout.parse_requested(wanted.request.ips), wanted.mac, None
     if mac is not None:
         _check_mac(cluster, cluster.locks, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
     to = Recipient(ctx.address_ctx, network, layout, id_)
     if facts.driver in LAN_DRIVERS:
-        where = await until_recorded.enter_async_context(lan.place(cluster, ctx.adoption, network, mac))
+        where = await until_recorded.enter_async_context(
+            lan.choose_parent(cluster, ctx.adoption, network, mac)
+        )
         warnings += where.warnings
-    allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allot, to)
+    allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allocate, to)
     if earlier is not None:
-        allotted, is_chosen = earlier.allotted, earlier.named
+        allotted, is_chosen = earlier.allocation, earlier.named
     elif not ips and (recovered := await former.recover(to, wanted.requester.formers, allot)):
         allotted, is_chosen = recovered, True
     else:
         allotted, is_chosen = await allot(ips), bool(ips)
     if is_chosen and (former_id := _former_id(cluster, network, allotted)) is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
-        cluster.usage.hand(id_, former_id)
+        cluster.usage.transfer_reservation(id_, former_id)
         id_ = former_id
     return _Reserved(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
 
@@ -183,14 +185,14 @@ def _check_mac(tables: Tables, locks: Locks, network: Item, mac: bytes) -> None:
         raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
-def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId | None:
+def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
     An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
     This matters because other containers cache the MAC in their neighbour tables for up to a minute.
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
-    where, index = filed(network.id, known_by(allotted))
+    where, index = tombstone_index(network.id, reuse_index(allotted))
     ids = tables.usage.of(where).former.get(index, ())
     found = [item for id_ in ids if (item := tables.store.get(kind, id_)) is not None]
     last = max(found, key=lambda item: item.version, default=None)
@@ -198,13 +200,13 @@ def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId 
         return None
     # If an endpoint's record was rebuilt from the kernel (adopt.py), its id encodes its MAC. Do not reuse
     # such an id while a container still has that MAC.
-    adopted = names.mac_in(last.id)
+    adopted = names.mac_in_id(last.id)
     if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
         return None
     return last.id
 
 
-def _described(
+def _build_records(
     tables: Tables, clock: Clock, network: Item, wanted: CheckedRequest, reserved: _Reserved
 ) -> Attached:
     request, id_, where = wanted.request, reserved.id, reserved.where
@@ -212,14 +214,14 @@ def _described(
         network=network.id,
         host=tables.me,
         name=request.name or f"ep-{text_id(id_)[: names.NAME_HEX]}",
-        index=reserved.allotted.index,
-        ips=reserved.allotted.ips,
+        index=reserved.allocation.index,
+        ips=reserved.allocation.ips,
         mac=reserved.mac,
         ifname=request.ifname,
         aliases=tuple(dict.fromkeys(request.aliases)),
         published=tuple(map(str, wanted.published)),
         created_ms=clock.wall_ms(),
-        apart=reserved.allotted.apart,
+        apart=reserved.allocation.apart,
         labels=wanted.labels,
         labels_pending=wanted.labels_pending,
         pod_uid=wanted.pod_uid,
@@ -241,7 +243,7 @@ def _described(
     )
     facts, warnings = networks.facts(network), reserved.warnings
     if where is not None:
-        endpoint = inherited.applied(endpoint, facts, where.parent)
+        endpoint = inherited.with_parent_values(endpoint, facts, where.parent)
         if is_routed(facts):
             warnings += tuple(lanroutes.advice(where.parent.name, endpoint.next_hops, endpoint.ips))
     return Attached(id_, endpoint, attachment, network, warnings=warnings)
@@ -258,33 +260,33 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
     peer = PeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
     for tried in (False, True):
         try:
-            async with cluster.reconciler.coming(new.id, new.endpoint, attachment, peer):
+            async with cluster.reconciler.attaching(new.id, new.endpoint, attachment, peer):
                 if (
-                    trouble := encryption.trouble(cluster.reconciler, networks.facts(new.network))
+                    trouble := encryption.tunnel_error(cluster.reconciler, networks.facts(new.network))
                 ) is not None:
                     raise trouble  # first, because it explains why the kernel may have refused the rest
-                for op, error in refusals(cluster.reconciler, new.network, attachment):
+                for op, error in failures_of(cluster.reconciler, new.network, attachment):
                     if pid and device_of(op) == attachment.host_if:
-                        raise _peer_refused(new, peer, error)
-                    raise await explained(cluster, new.network, op, error)
+                        raise _veth_peer_error(new, peer, error)
+                    raise await with_explanation(cluster, new.network, op, error)
                 await cluster.writer.commit(_records(cluster, cluster.writer, new))
                 return
-        except _Occupied:
+        except _NameTaken:
             if tried or not await clear_strays(cluster, cluster.reconciler, cluster.kernel, pid, peer.peer):
                 raise
 
 
-class _Occupied(Conflict):
+class _NameTaken(Conflict):
     """The caller's namespace already has an interface with the requested name."""
 
 
-def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
+def _veth_peer_error(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
     # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
     # the container. Otherwise it is that of the veth's host end.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
-        return _Occupied(f"{where} already has an interface {peer.peer}", "use another ifname")
+        return _NameTaken(f"{where} already has an interface {peer.peer}", "use another ifname")
     if error.errno == errno.ESRCH:
         what = f"netns.pid: there is no process {peer.pid} here"
         return BadRequest(what, "the process must keep running until the request is answered")
@@ -313,11 +315,11 @@ async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses,
     If the kernel rejects any of them, removes the endpoint and raises KernelError.
     """
     await cluster.reconciler.settled()
-    for op, error in refusals(cluster.reconciler, new.network, new.attachment):
+    for op, error in failures_of(cluster.reconciler, new.network, new.attachment):
         with trio.CancelScope(shield=True):
             await release(cluster, former_addresses, [new.id])
             await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
-            raise await explained(cluster, new.network, op, error)
+            raise await with_explanation(cluster, new.network, op, error)
 
 
 def _records(tables: Tables, writer: RecordWriter, new: Attached) -> list[Item]:

@@ -17,7 +17,7 @@ from meshd.config import TOMBSTONES_MIN
 from meshd.endpoints import lan
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.kernel_errors import delete_link
-from meshd.endpoints.records import following, own_item
+from meshd.endpoints.records import next_version, own_item
 from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key, Kind, Released, text_id
 from meshd.plan import names
@@ -25,8 +25,8 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.runtime.tasks import Tasks
 from meshd.runtime.writer import RecordWriter
-from meshd.state.addresses.singles import known_by
-from meshd.state.attachments import place_of
+from meshd.state.addresses.singles import reuse_index
+from meshd.state.attachments import namespace_and_ifname
 
 log = structlog.get_logger("meshd.detach")
 
@@ -61,22 +61,22 @@ async def detach(
             "when the network is removed"
         )
         raise Conflict(what, hint)
-    return await _unplug(ctx, {endpoint_id: attachment}, ended)
+    return await _release_and_delete(ctx, {endpoint_id: attachment}, ended)
 
 
 async def detach_all(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches. Unlike ``detach``, this also accepts --host-access endpoints."""
-    for some in _turns(ctx.cluster, endpoint_ids):
-        await _unplug(ctx, some)
+    for some in _batches(ctx.cluster, endpoint_ids):
+        await _release_and_delete(ctx, some)
 
 
 async def detach_all_ahead(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
-    for some in _turns(ctx.cluster, endpoint_ids):
-        await _ahead(ctx.cluster.tasks, partial(_unplug, ctx, some))
+    for some in _batches(ctx.cluster, endpoint_ids):
+        await _detach_in_background(ctx.cluster.tasks, partial(_release_and_delete, ctx, some))
 
 
-def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
+def _batches(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
     """Yield attachments in batches of DETACHED_TOGETHER, looking up each batch only when it is needed."""
     ids = list(endpoint_ids)
     for start in range(0, len(ids), DETACHED_TOGETHER):
@@ -84,7 +84,7 @@ def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[
         yield {id_: tables.attachments[id_] for id_ in some if id_ in tables.attachments}
 
 
-async def _unplug(
+async def _release_and_delete(
     ctx: EndpointContext, plugged: Mapping[EndpointId, Attachment], ended: Callable[[], None] = lambda: None
 ) -> bool:
     """Release endpoints in one journal entry, then delete their links together.
@@ -93,10 +93,12 @@ async def _unplug(
     """
     cluster = ctx.cluster
     async with AsyncExitStack() as locks:
-        for place in sorted({place_of(at.netns_cookie, at.ifname, at.owner) for at in plugged.values()}):
-            await locks.enter_async_context(cluster.locks.place(place))
+        for place in sorted(
+            {namespace_and_ifname(at.netns_cookie, at.ifname, at.owner) for at in plugged.values()}
+        ):
+            await locks.enter_async_context(cluster.locks.interface_lock(place))
         for id_ in sorted(plugged):
-            await locks.enter_async_context(cluster.locks.plugging(id_))
+            await locks.enter_async_context(cluster.locks.endpoint_lock(id_))
         # While we waited for the locks, another task may have detached an endpoint, and even reused its id.
         mine = {id_: at for id_, at in plugged.items() if _is_same(cluster.attachments.get(id_), at)}
         if not mine:
@@ -112,7 +114,7 @@ async def _unplug(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
         ):
-            await lan.sweep(cluster, ctx.adoption)
+            await lan.delete_unused_vlans(cluster, ctx.adoption)
     return gone
 
 
@@ -127,10 +129,10 @@ async def detach_ahead(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
     The kernel takes 20-40 ms to delete a link. If the daemon exits first, the reconciler deletes the link
     after the restart. The interface name in the namespace stays locked until the link is gone.
     """
-    return await _ahead(ctx.cluster.tasks, lambda ended: detach(ctx, endpoint_id, ended=ended))
+    return await _detach_in_background(ctx.cluster.tasks, lambda ended: detach(ctx, endpoint_id, ended=ended))
 
 
-async def _ahead(tasks: Tasks, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
+async def _detach_in_background(tasks: Tasks, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
     """Run a detach in the background, and return as soon as its tombstones are on disk.
 
     ``end`` performs the detach. It is passed a callback, which it calls once the tombstones are written.
@@ -180,7 +182,7 @@ async def release(
 def _tombstone(tables: Tables, writer: RecordWriter, item: Item) -> Item:
     if not isinstance(item.body, Endpoint):
         raise TypeError("not a live endpoint item")
-    return following(tables, writer, item, Released(item.body.network, known_by(item.body)), dead=True)
+    return next_version(tables, writer, item, Released(item.body.network, reuse_index(item.body)), dead=True)
 
 
 def _old_local_tombstones(tables: Tables) -> list[Key]:
@@ -189,7 +191,7 @@ def _old_local_tombstones(tables: Tables) -> list[Key]:
     The caller drops these tombstones. They are not needed on disk, because the reuse delay of an address is
     tracked in memory. The threshold avoids dropping them at every detach.
     """
-    ended = tables.store.ended_locals()
+    ended = tables.store.local_tombstones()
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []
 
 

@@ -10,16 +10,16 @@ from meshd.config import UNDERLAY_CHECK_S
 from meshd.dns.server import Resolver
 from meshd.endpoints import hostaccess, inherited, reserved, staleflows, views
 from meshd.endpoints.abandoned import Abandoned
-from meshd.endpoints.adopt import adopt, undecided
+from meshd.endpoints.adopt import adopt, adoption_pending
 from meshd.endpoints.adoption import Adoption
-from meshd.endpoints.adoption_alarms import cut_off
+from meshd.endpoints.adoption_alarms import report_deleted_devices
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.limits import NeighbourWatch
 from meshd.endpoints.orphans import PARENT_GONE, Orphans
 from meshd.endpoints.propagation import Propagation
 from meshd.endpoints.routes import ROUTES
-from meshd.endpoints.shadowed import SHADOWED, shadowed
+from meshd.endpoints.shadowed import SHADOWED, shadowed_sockets_alarm
 from meshd.endpoints.voided import Voided
 from meshd.feature import Feature
 from meshd.messages import RowsAsk, RowsTold
@@ -78,10 +78,12 @@ class EndpointsFeature(Feature):
                 cluster.tasks.background(_endpoint_gone, self.ctx, change.former.network)
 
         async def check_orphans() -> None:
-            cluster.alarms.update(PARENT_GONE, await orphans.look())
+            cluster.alarms.update(PARENT_GONE, await orphans.check())
 
         async def check_sockets() -> None:
-            cluster.alarms.update(SHADOWED, await shadowed(cluster, cluster.reconciler, cluster.kernel))
+            cluster.alarms.update(
+                SHADOWED, await shadowed_sockets_alarm(cluster, cluster.reconciler, cluster.kernel)
+            )
 
         async def recover() -> None:
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
@@ -98,10 +100,13 @@ class EndpointsFeature(Feature):
             },
             on_event={
                 Alarm: alarm_raised,
-                DevicesCutOff: lambda event: cut_off(cluster.alarms, adoption, event.devices),
+                DevicesCutOff: lambda event: report_deleted_devices(cluster.alarms, adoption, event.devices),
             },
-            on_message={RowsAsk: cluster.tasks.in_background(propagation.asked), RowsTold: propagation.told},
-            blocks_deletions=[lambda: bool(self.voided.records) or undecided(cluster, adoption)],
+            on_message={
+                RowsAsk: cluster.tasks.in_background(propagation.handle_request),
+                RowsTold: propagation.handle_ack,
+            },
+            blocks_deletions=[lambda: bool(self.voided.records) or adoption_pending(cluster, adoption)],
             jobs=[
                 Job(lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now()))),
                 Job(abandoned.release),

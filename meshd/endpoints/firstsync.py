@@ -51,6 +51,6 @@ async def _first_sync(node: Node, network: str) -> None:
 async def _after_reboot(node: Node, gossip: Gossip, clock: Clock) -> None:
     with trio.move_on_after(AFTER_REBOOT_S):
         while node.agreed_at == -math.inf:
-            awaited = await peer_waits.unchecked(node, gossip, clock)
+            awaited = await peer_waits.awaited_for_freshness(node, gossip, clock)
             if node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
                 return

@@ -21,7 +21,7 @@ from meshd.endpoints import inherited, lan
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import release
-from meshd.endpoints.records import first_item, following, fresh_endpoint_id, item_of
+from meshd.endpoints.records import first_item, fresh_endpoint_id, item_of, next_version
 from meshd.errors import MeshdError
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
 from meshd.networks import encryption, networks
@@ -32,7 +32,7 @@ from meshd.runtime.locks import Locks
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import Allotted
+from meshd.state.addresses.singles import Allocation
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -47,8 +47,8 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
     cluster = ctx.cluster
     if not networks.facts(network).host_access:
         return
-    async with cluster.locks.hosting(network.id):
-        mine, others = _here(cluster, cluster.locks, network.id)
+    async with cluster.locks.host_access_lock(network.id):
+        mine, others = _local_endpoint(cluster, cluster.locks, network.id)
         permanent = _is_permanent(cluster, network.id)
         if mine is None and not cluster.alarms.allocation_stopped:
             if others:
@@ -60,7 +60,7 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
             await release(cluster, ctx.former_addresses, [mine])
             if networks.facts(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
-                await lan.sweep(cluster, ctx.adoption)
+                await lan.delete_unused_vlans(cluster, ctx.adoption)
         elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
             await _rename(cluster, cluster.writer, network, mine)
 
@@ -71,9 +71,9 @@ async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
     if network_id in cluster.networks:
         await keep(ctx, networks.by_id(cluster, network_id))
         return
-    async with cluster.locks.hosting(network_id):
+    async with cluster.locks.host_access_lock(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
-        mine, others = _here(cluster, cluster.locks, network_id)
+        mine, others = _local_endpoint(cluster, cluster.locks, network_id)
         if item is not None and item.dead and mine is not None and not others:
             await release(cluster, ctx.former_addresses, [mine])
 
@@ -101,7 +101,7 @@ def left_to_drain(tables: Tables) -> int:
 
     Endpoints that connect the host itself to a Kubernetes network do not count.
     """
-    own = (tables.endpoints[id_] for id_ in tables.attachments.hosts_own() if id_ in tables.endpoints)
+    own = (tables.endpoints[id_] for id_ in tables.attachments.host_access() if id_ in tables.endpoints)
     return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
 
 
@@ -132,17 +132,17 @@ async def _rename(tables: Tables, writer: RecordWriter, network: Item, id_: Endp
     endpoint = msgspec.structs.replace(tables.endpoints[id_], ifname=name)
     attachment = msgspec.structs.replace(tables.attachments[id_], ifname=name, peer_if=name)
     await writer.commit(
-        [following(tables, writer, told, endpoint), following(tables, writer, plugged, attachment)]
+        [next_version(tables, writer, told, endpoint), next_version(tables, writer, plugged, attachment)]
     )
 
 
-def _here(tables: Tables, locks: Locks, network_id: bytes) -> tuple[EndpointId | None, bool]:
+def _local_endpoint(tables: Tables, locks: Locks, network_id: bytes) -> tuple[EndpointId | None, bool]:
     """Return this host's --host-access endpoint on a network, or None, and a flag.
 
     The flag is true if another local endpoint of the network exists or is being attached.
     """
     here = tables.endpoints.at(network_id, tables.me)
-    mine = next(iter(here & tables.attachments.hosts_own()), None)
+    mine = next(iter(here & tables.attachments.host_access()), None)
     others = any(id_ != mine and id_ in tables.attachments for id_ in here)
     return mine, others or locks.is_attaching(network_id)
 
@@ -163,13 +163,13 @@ async def _create(ctx: EndpointContext, network: Item) -> None:
         ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster, ctx.cluster.entropy)
     )
     if networks.facts(network).driver not in LAN_DRIVERS:
-        await _write(to, await per_family.allot(to))
+        await _write(to, await per_family.allocate(to))
         return
-    async with lan.place(ctx.cluster, ctx.adoption, network, None) as where:
+    async with lan.choose_parent(ctx.cluster, ctx.adoption, network, None) as where:
         await _write(to, await lan.claim(to, (), where.parent), where.parent)
 
 
-async def _write(to: Recipient, allotted: Allotted, parent: Parent | None = None) -> None:
+async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = None) -> None:
     cluster, network, id_ = to.cluster, to.network, to.endpoint
     name, now, mac = _device(network), cluster.clock.wall_ms(), names.endpoint_mac(id_)
     host = own_name(cluster)
@@ -178,7 +178,7 @@ async def _write(to: Recipient, allotted: Allotted, parent: Parent | None = None
     )
     attachment = Attachment(cluster.boot_id, HOST_NETNS, "", name, host_if=names.veth(id_), peer_if=name)
     if parent is not None:
-        endpoint = inherited.applied(endpoint, networks.facts(network), parent)
+        endpoint = inherited.with_parent_values(endpoint, networks.facts(network), parent)
         attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
     item = first_item(cluster, cluster.writer, id_, endpoint, local=False)
     try:

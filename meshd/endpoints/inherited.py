@@ -19,7 +19,7 @@ from meshd.state.networks.lan import is_routed, shares_parents_mac
 NEXT_HOPS_PER_FAMILY = 4
 
 
-def applied(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
+def with_parent_values(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
     """Return the endpoint with the MAC and next hops that it inherits from its parent interface."""
     if not shares_parents_mac(network):
         return endpoint
@@ -58,4 +58,6 @@ async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
         if parents[name].missing or attachment.parent_index not in (0, parents[name].index):
             continue  # the endpoint's device was deleted together with its parent interface
         with suppress(NotFound):  # the endpoint was detached meanwhile
-            await amend.update(cluster, id_, partial(applied, network=network, parent=parents[name]))
+            await amend.update(
+                cluster, id_, partial(with_parent_values, network=network, parent=parents[name])
+            )

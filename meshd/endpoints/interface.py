@@ -56,7 +56,7 @@ class PlumbShape(msgspec.Struct, frozen=True):
 _prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
 
 
-def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
     """Return a container's on-link routes: to its network's other subnets, and to meshd's name server.
 
     The name server needs a route only if the network provides no default route.
@@ -75,7 +75,7 @@ def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
 def default_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
     """Return the default routes through a network, or none if it has default-route=no."""
-    return _outward(network, endpoint) if has_default_route(network) else []
+    return _default_routes_via(network, endpoint) if has_default_route(network) else []
 
 
 def name_server(network: Network, endpoint: Endpoint) -> str:
@@ -100,7 +100,7 @@ def link_local_address(network: Network, endpoint: Endpoint) -> str:
     return f"{text_ip(link_local(endpoint.mac))}/64"
 
 
-def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+def _default_routes_via(network: Network, endpoint: Endpoint) -> list[RouteShape]:
     """Return a container's default routes through a network, even if the network has default-route=no.
 
     An internal network has none. In ipvlan modes l3 and l3s, the routes have no gateway.
@@ -120,5 +120,5 @@ def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
 def gateways_of(network: Network, endpoint: Endpoint) -> Iterator[tuple[int, str | None]]:
     """Yield (IP version, gateway) for each of an endpoint's default routes. The gateway may be None."""
-    for route in _outward(network, endpoint):
+    for route in _default_routes_via(network, endpoint):
         yield 6 if ":" in (route.via or route.dst) else 4, route.via

@@ -22,7 +22,7 @@ IPV6_OFF_HINT = (
 )
 
 
-def refusals(
+def failures_of(
     reconciler: Reconciler, network: Item, attachment: Attachment
 ) -> Iterator[tuple[ops.Op, KernelError]]:
     """Yield the failed kernel operations that affect a local endpoint's devices or nftables set elements."""
@@ -49,7 +49,7 @@ def device_of(op: ops.Op) -> str | None:
     return op.device if local or isinstance(op, (ops.PutLink, ops.PutAddr)) else None
 
 
-async def explained(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
+async def with_explanation(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
         return await vxlans.explain(

@@ -33,8 +33,15 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.locks import Locks
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
-from meshd.state.addresses.singles import Allotted
-from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, shares_parents_mac, vlan_of
+from meshd.state.addresses.singles import Allocation
+from meshd.state.networks.lan import (
+    LAN_DRIVERS,
+    mode_of,
+    parent_of,
+    shares_parents_mac,
+    vlan_of,
+    with_article,
+)
 
 log = structlog.get_logger("meshd.lan")
 
@@ -62,7 +69,7 @@ class ChosenParent(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def place(
+async def choose_parent(
     cluster: Cluster, adoption: Adoption, network: Item, wanted_mac: bytes | None
 ) -> AsyncIterator[ChosenParent]:
     """Find and check a new endpoint's parent interface. meshd does not delete it during the attach.
@@ -71,9 +78,9 @@ async def place(
     """
     facts = networks.facts(network)
     if wanted_mac is not None and shares_parents_mac(facts):
-        what = f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)}"
+        what = f"mac: endpoints of {with_article(facts.driver)} network in mode {mode_of(facts)}"
         raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
-    async with cluster.locks.lan:
+    async with cluster.locks.parent_lock:
         parent = await _parent(cluster, cluster.reconciler, cluster.kernel, network)
         cluster.locks.parents[parent.name] += 1
     try:
@@ -89,7 +96,7 @@ async def place(
         cluster.locks.parents[parent.name] -= 1
         if vlan_of(parent.name) is not None:
             with trio.CancelScope(shield=True):
-                await sweep(cluster, adoption)
+                await delete_unused_vlans(cluster, adoption)
         raise
     cluster.locks.parents[parent.name] -= 1
 
@@ -107,7 +114,7 @@ async def _parent(tables: Tables, reconciler: Reconciler, kernel: Namespace, net
         if vlan is not None:
             parent = await _read(reconciler, kernel, parent.name)
         lost = reconciler.orphans().keys()
-        using = await _users(tables, reconciler, kernel, parent.name, but=lost)
+        using = await _network_ids_on_parent(tables, reconciler, kernel, parent.name, but=lost)
         others = [
             OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
         ]
@@ -115,7 +122,7 @@ async def _parent(tables: Tables, reconciler: Reconciler, kernel: Namespace, net
             parents.check(ParentRequest(facts, parent, others, network.id in using))
         # Name the parent's endpoints, so that those of dead containers get released.
         except Conflict as error:
-            there = tables.attachments.on(parent.name) - lost
+            there = tables.attachments.on_parent(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
         if vlan is not None:
@@ -145,12 +152,12 @@ async def _check_mode(reconciler: Reconciler, kernel: Namespace, facts: Network,
         found = await reconciler.in_kernel_thread(kernel.lan.ipvlan_on, parent.index)
         return parents.mode_conflict(parent.name, mode_of(facts), found)
 
-    if facts.driver == "ipvlan" and (refusal := await _lasting(conflict)):
+    if facts.driver == "ipvlan" and (refusal := await _wait_until_gone(conflict)):
         what, hint = refusal
         raise Conflict(f"{what}; nothing was changed", hint)
 
 
-async def _lasting(find: Callable[[], Awaitable[T | None]]) -> T | None:
+async def _wait_until_gone(find: Callable[[], Awaitable[T | None]]) -> T | None:
     """Poll ``find`` until it returns None. If it still finds something after LEAVING_WAIT_S, return that."""
     deadline = trio.current_time() + LEAVING_WAIT_S
     while True:
@@ -168,7 +175,7 @@ async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> Async
     them. They get a temporary link-local address until the ``with`` block ends.
     """
     if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
-        yield await _heard(cluster.reconciler, cluster.kernel, parent, facts)
+        yield await _wait_until_solicitable(cluster.reconciler, cluster.kernel, parent, facts)
         return
     kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
     try:
@@ -184,7 +191,9 @@ def _is_own_vlan(tables: Tables, device: Parent) -> bool:
     return device.kind == "vlan" and names.alias_network(device.alias, tables.mark) is not None
 
 
-async def _heard(reconciler: Reconciler, kernel: Namespace, parent: Parent, facts: Network) -> Parent:
+async def _wait_until_solicitable(
+    reconciler: Reconciler, kernel: Namespace, parent: Parent, facts: Network
+) -> Parent:
     """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
 
     A NIC that has just come up cannot send neighbour solicitations yet.
@@ -203,33 +212,38 @@ async def _read(reconciler: Reconciler, kernel: Namespace, name: str | None) -> 
     return await reconciler.in_kernel_thread(kernel.lan.parent, name)
 
 
-async def users(cluster: Cluster, parent: str) -> list[str]:
+async def networks_on_parent(cluster: Cluster, parent: str) -> list[str]:
     """Return the names of the networks that have local endpoints on a parent. Raises KernelError."""
     return sorted(
         network.name
-        for network in (await _users(cluster, cluster.reconciler, cluster.kernel, parent)).values()
+        for network in (
+            await _network_ids_on_parent(cluster, cluster.reconciler, cluster.kernel, parent)
+        ).values()
     )
 
 
-async def _users(
+async def _network_ids_on_parent(
     tables: Tables, reconciler: Reconciler, kernel: Namespace, parent: str, but: Set[EndpointId] = frozenset()
 ) -> dict[bytes, Network]:
     """Return the networks that have local endpoints on a parent interface, ignoring those in ``but``."""
-    noted, unnoted = tables.attachments.on(parent), tables.attachments.on("")
+    noted, unnoted = tables.attachments.on_parent(parent), tables.attachments.on_parent("")
     found: dict[bytes, Network] = {}
     for network_id in tables.endpoints.networks_of(tables.me):
         other = tables.networks.get(network_id)
         if other is None or other.driver not in LAN_DRIVERS:
             continue
         here = tables.endpoints.at(network_id, tables.me)
-        if _any(here, noted, but) or (
-            _any(here, unnoted, but) and await _named_or_default(reconciler, kernel, other) == parent
+        if _share_endpoint(here, noted, but) or (
+            _share_endpoint(here, unnoted, but)
+            and await _named_or_default(reconciler, kernel, other) == parent
         ):
             found[network_id] = other
     return found
 
 
-async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False) -> Allotted:
+async def claim(
+    to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False
+) -> Allocation:
     """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
     If another device has an address from ``wanted``, this raises Conflict with that device's MAC. Any other
@@ -240,9 +254,9 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
     passed_over: list[EndpointId] = []
     try:
         for _ in range(STRANGERS_MAX):
-            allotted = await per_family.allot(to, wanted, alone=alone)
+            allotted = await per_family.allocate(to, wanted, alone=alone)
             try:
-                taken = await _strangers(cluster, parent, allotted.ips)
+                taken = await _addresses_in_use(cluster, parent, allotted.ips)
             except BaseException:
                 cluster.usage.unreserve(endpoint)
                 raise
@@ -260,7 +274,7 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
             keeper = cluster.entropy(ID_BYTES)
             passed_over.append(keeper)
             cluster.usage.reserve(network.id, allotted.index, keeper)
-            cluster.usage.rest(network.id, allotted.index, cluster.clock.now())
+            cluster.usage.start_cooldown(network.id, allotted.index, cluster.clock.now())
     finally:
         for keeper in passed_over:
             cluster.usage.unreserve(keeper)
@@ -269,7 +283,7 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
     raise Conflict(f"{what}; nothing was changed", hint)
 
 
-async def _strangers(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+async def _addresses_in_use(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Return the addresses among ``ips`` that are in use on the LAN, each with its holder's MAC.
 
     The LAN is probed PROBES times. The parent's own addresses are checked directly, since no other device
@@ -296,7 +310,7 @@ async def _strangers(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> 
             await kernel(lan.forget, parent.index, ips)
 
 
-def _any(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) -> bool:
+def _share_endpoint(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) -> bool:
     """Return whether two sets share an endpoint that is not in ``but``."""
     return bool((here & there) - but) if but else not here.isdisjoint(there)
 
@@ -329,8 +343,8 @@ async def create(
         mtu=facts.mtu,
         mac=None if shares_parents_mac(facts) else endpoint.endpoint.mac,
     )
-    with cluster.reconciler.making(host_if):
-        async with cluster.locks.lan:
+    with cluster.reconciler.protecting(host_if):
+        async with cluster.locks.parent_lock:
             # Check the mode again: another ipvlan may have appeared while the address was being allocated.
             await _check_mode(cluster.reconciler, cluster.kernel, facts, where.parent)
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
@@ -344,7 +358,7 @@ async def create(
             cluster.reconciler.changed(endpoint.network.id, endpoint.id)
 
 
-async def tend(tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks) -> None:
+async def restore_vlans(tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks) -> None:
     """Recreate the VLAN sub-interfaces that local endpoints use, once the NIC beneath them is back.
 
     Call periodically.
@@ -355,7 +369,7 @@ async def tend(tables: Tables, reconciler: Reconciler, kernel: Namespace, locks:
         vlan = vlan_of(parent) if parent is not None else None
         if parent is None or vlan is None or not tables.endpoints.at(network_id, tables.me):
             continue
-        async with locks.lan:
+        async with locks.parent_lock:
             try:
                 if not (await _read(reconciler, kernel, parent)).missing:
                     continue
@@ -378,17 +392,17 @@ def may_be_made_for(parent: str) -> bool:
     return not parent or vlan_of(parent) is not None
 
 
-async def sweep(cluster: Cluster, adoption: Adoption) -> None:
+async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
     """Delete unused VLAN sub-interfaces that meshd created. Failures are retried on the next call.
 
     A VLAN stays if it has an address, is a port of a bridge, or carries another program's device.
     """
-    async with cluster.locks.lan:
+    async with cluster.locks.parent_lock:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
                 wanted = cluster.locks.parents[name] or adoption.waits_on(name)
-                if wanted or await _users(cluster, cluster.reconciler, cluster.kernel, name):
+                if wanted or await _network_ids_on_parent(cluster, cluster.reconciler, cluster.kernel, name):
                     continue
                 device = await _read(cluster.reconciler, cluster.kernel, name)
                 addresses = map(ipaddress.ip_interface, device.addresses)
@@ -396,7 +410,7 @@ async def sweep(cluster: Cluster, adoption: Adoption) -> None:
                 if device.missing or device.master or addressed:
                     continue
                 kernel, dependent = cluster.reconciler.in_kernel_thread, cluster.kernel.lan.dependent
-                if upper := await _lasting(partial(kernel, dependent, device.index)):
+                if upper := await _wait_until_gone(partial(kernel, dependent, device.index)):
                     log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
                 else:
                     await delete_link(cluster.reconciler, cluster.kernel, name)

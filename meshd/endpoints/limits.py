@@ -67,15 +67,15 @@ def neighbour_alarm(
         since, count = limit.refused - before.get(family, limit).refused, needed.get(family, 0)
         if since > 0:
             summary = f"the kernel's neighbour table has overflowed {since} times since meshd started"
-        elif count >= NEIGHBOURS_ALARM * limit.most:
+        elif count >= NEIGHBOURS_ALARM * limit.maximum:
             summary = (
                 f"{count} hosts and endpoints may need neighbour entries, "
-                f"and the kernel's limit is {limit.most}"
+                f"and the kernel's limit is {limit.maximum}"
             )
         else:
             continue
-        hint = f"raise {name} from {limit.most} (the package's sysctl.d sets 32768)"
-        enough = max(32768, 2 * limit.most, 2 * count)
+        hint = f"raise {name} from {limit.maximum} (the package's sysctl.d sets 32768)"
+        enough = max(32768, 2 * limit.maximum, 2 * count)
         return NEIGHBOURS(summary, hint, remedy=shell.command("sysctl", "-w", f"{name}={enough}"))
     return None
 
@@ -97,7 +97,7 @@ class NeighbourWatch:
         limits = await self._reconciler.in_kernel_thread(self._kernel.neighbour_limits)
         for family, limit in limits.items():
             # Overflows from before the operator raised the limit say nothing about the new limit.
-            if family not in self._before or limit.most > self._limits[family].most:
+            if family not in self._before or limit.maximum > self._limits[family].maximum:
                 self._before[family] = limit
         self._limits |= limits
         self._alarms.update(

@@ -24,7 +24,7 @@ def former_identities(tables: Tables) -> list[HostId]:
     return [id_ for id_, facts in tables.hosts.items() if id_ != tables.me and facts.vtep == address]
 
 
-async def hand_over(cluster: Cluster, original_id: EndpointId) -> None:
+async def copy_original(cluster: Cluster, original_id: EndpointId) -> None:
     """Copy an original record to the endpoint that was adopted in its place, if there is one.
 
     Raises Unavailable on a disk error.
@@ -37,16 +37,16 @@ async def hand_over(cluster: Cluster, original_id: EndpointId) -> None:
         return
     # A container that was attached later may have reused the id. Its record is complete.
     if recovered.is_recovered(attachment) or adopted.name == recovered.name(id_):
-        await amend.update(cluster, id_, partial(_completed, id_, original))
+        await amend.update(cluster, id_, partial(_with_original_fields, id_, original))
 
 
-def _completed(id_: EndpointId, original: Endpoint, adopted: Endpoint) -> Endpoint:
+def _with_original_fields(id_: EndpointId, original: Endpoint, adopted: Endpoint) -> Endpoint:
     """Return ``adopted`` with those fields of ``original`` that the kernel does not store."""
     adopted = replace(
         adopted,
         ifname=original.ifname,
         created_ms=original.created_ms,
-        labels=_merged(adopted.labels, original.labels),
+        labels=_merged_labels(adopted.labels, original.labels),
         labels_pending=adopted.labels_pending and original.labels_pending,
         draining=adopted.draining or original.draining,
         declares=original.declares if adopted.declares is None else adopted.declares,
@@ -57,7 +57,7 @@ def _completed(id_: EndpointId, original: Endpoint, adopted: Endpoint) -> Endpoi
     return replace(adopted, name=original.name, aliases=original.aliases, health=original.health)
 
 
-def _merged(reported: labels.Labels, original: labels.Labels) -> labels.Labels:
+def _merged_labels(reported: labels.Labels, original: labels.Labels) -> labels.Labels:
     """Combine the labels that Docker has reported with the original ones, which include network options."""
     try:
         return labels.from_mapping(labels.to_mapping(reported) | labels.to_mapping(original))

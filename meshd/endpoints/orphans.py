@@ -30,7 +30,7 @@ class Orphans:
         self._cluster = ctx.cluster
         self._reported: set[EndpointId] = set()
 
-    async def look(self) -> Alarm | None:
+    async def check(self) -> Alarm | None:
         """Check the endpoints whose parent interface is gone, and return an alarm if any remain.
 
         Such an endpoint is released if its namespace is gone too, and is otherwise reported.
@@ -38,7 +38,7 @@ class Orphans:
         Raises Unavailable on a disk error.
         """
         cluster = self._cluster
-        await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+        await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
         ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
         await release_vanished(self._ctx, ended)

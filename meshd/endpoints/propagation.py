@@ -25,7 +25,7 @@ RETRY_HOSTS = 16  # more silent hosts than this are busy rather than unlucky, so
 LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
-def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
+def unreachable_hosts(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     """Return the hosts that a new overlay endpoint cannot reach, because their daemon is not running.
 
     A stopped host is omitted if a live host has its underlay address: the machine was reinstalled, so its old
@@ -35,7 +35,7 @@ def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     if tables.networks[network].driver != "overlay":
         return []
     living = {member.facts.address for member in tables.members.values() if member.state == State.ALIVE}
-    there = (tables.members.get(host) for host in sorted(tables.endpoints.users(network)))
+    there = (tables.members.get(host) for host in sorted(tables.endpoints.count_by_host(network)))
     return [
         member.id
         for member in there
@@ -47,7 +47,7 @@ class _Wait(NamedTuple):
     """One pending wait for an endpoint to be programmed."""
 
     awaited: RowsTold  # the expected acknowledgement
-    silent: set[HostId]  # the hosts that have not acknowledged the endpoint yet
+    unacknowledged: set[HostId]  # the hosts that have not acknowledged the endpoint yet
     answered: trio.Semaphore  # released once for each host that acknowledges the endpoint
 
 
@@ -71,7 +71,9 @@ class Propagation:
             where = cluster.host_name(cluster.endpoints[endpoint].host)
             raise Conflict(f"endpoint {text_id(endpoint)} is on host {where}", "ask there")
         item = cluster.store.get(Kind.ENDPOINT, endpoint)
-        users = cluster.endpoints.users(cluster.endpoints[endpoint].network) if item is not None else ()
+        users = (
+            cluster.endpoints.count_by_host(cluster.endpoints[endpoint].network) if item is not None else ()
+        )
         silent = {host for host in cluster.alive() if host in users and host != cluster.me}
         wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Semaphore(0))
         self._waits.append(wait)
@@ -108,14 +110,14 @@ class Propagation:
             await trio.sleep(pause)
             pause *= 2  # back off, so that many waiting attaches do not monopolise the kernel thread
 
-    def told(self, peer: HostId, told: RowsTold) -> None:
+    def handle_ack(self, peer: HostId, told: RowsTold) -> None:
         """Record that a peer has programmed one of our endpoints."""
         for wait in self._waits:
-            if wait.awaited == told and peer in wait.silent:
-                wait.silent.remove(peer)
+            if wait.awaited == told and peer in wait.unacknowledged:
+                wait.unacknowledged.remove(peer)
                 wait.answered.release()
 
-    async def asked(self, peer: HostId, ask: RowsAsk) -> None:
+    async def handle_request(self, peer: HostId, ask: RowsAsk) -> None:
         """Acknowledge a peer's endpoint once it is programmed here. Unknown endpoints get no answer."""
         item = self._cluster.store.get(Kind.ENDPOINT, ask.endpoint)
         if item is None or item.dead or (item.origin, item.seq) != (peer, ask.seq):

@@ -23,7 +23,15 @@ from meshd.kernel.host.sockets import Listener
 from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.networks import networks
 from meshd.plan.elements import PROTOCOLS
-from meshd.plan.publish import PortIndex, Publication, apart, check_count, joined, parse_all, recorded
+from meshd.plan.publish import (
+    PortIndex,
+    Publication,
+    check_count,
+    check_disjoint,
+    merge_adjacent,
+    parse_all,
+    stored_form,
+)
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.locks import Locks
@@ -51,20 +59,20 @@ async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
     check_count(len(texts))
     if len(texts) <= ARRAY_MAX:
         return parse_all(texts)
-    return apart(recorded(await _gathered(map(Publication.parse, dict.fromkeys(texts)))))
+    return check_disjoint(stored_form(await _merge_ranges(map(Publication.parse, dict.fromkeys(texts)))))
 
 
-async def _gathered(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+async def _merge_ranges(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     """Merge adjacent published ports into ranges, yielding to the event loop between batches."""
     found: list[Publication] = []
     some = iter(publications)
-    while ranges := joined(itertools.islice(some, READ_AT_ONCE)):
+    while ranges := merge_adjacent(itertools.islice(some, READ_AT_ONCE)):
         found += ranges
         await trio.lowlevel.checkpoint()
-    return joined(found)
+    return merge_adjacent(found)
 
 
-def unfit(facts: Network) -> BadRequest | None:
+def unsupported_error(facts: Network) -> BadRequest | None:
     """Return why a network does not support published ports, or None if it does."""
     what = f"network {facts.name} is"
     if facts.internal:
@@ -88,7 +96,7 @@ async def check(
     if not wanted:
         return ()
     facts = networks.facts(network)
-    if (why := unfit(facts)) is not None:
+    if (why := unsupported_error(facts)) is not None:
         raise BadRequest(f"published: {why.what}", why.hint)
     served = {ipaddress.ip_network(subnet.cidr).version for subnet in facts.subnets}
     for one in wanted:
@@ -97,12 +105,12 @@ async def check(
     # On an IPv4-only or IPv6-only network, check for port conflicts in that family only.
     if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
-    tunnel = _tunnel(cluster.settings)
+    tunnel = _vxlan_listener(cluster.settings)
     if _in_the_way(tunnel, _index(wanted)):
         what = f"{_port(tunnel)} reserved for overlay network traffic"
         raise BadRequest(what, "choose another host port")
     ask = cluster.reconciler.in_kernel_thread
-    warnings = _absent(cluster, wanted, await ask(cluster.kernel.local_addresses))
+    warnings = _missing_address_warnings(cluster, wanted, await ask(cluster.kernel.local_addresses))
     index = _index(wanted)
     taken = [
         listener
@@ -127,7 +135,9 @@ def _port(taken: Listener | ForeignPort) -> str:
     return f"published: port {taken.port}/{PROTOCOL_NAMES[taken.protocol]} of this host is"
 
 
-def _absent(tables: Tables, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
+def _missing_address_warnings(
+    tables: Tables, wanted: Iterable[Publication], local: Set[bytes]
+) -> tuple[str, ...]:
     """Return a warning for each address that a port is to be published on, but that this host lacks.
 
     Publishing on such an address is allowed because it may appear later, as keepalived's virtual IPs do.
@@ -170,10 +180,13 @@ async def choose(
     """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | ForeignPort]] = {}
-    found: list[Listener | ForeignPort] = [_tunnel(cluster.settings), *await ask(cluster.kernel.listeners)]
+    found: list[Listener | ForeignPort] = [
+        _vxlan_listener(cluster.settings),
+        *await ask(cluster.kernel.listeners),
+    ]
     for each in found + await ask(cluster.kernel.published_elsewhere):
         others.setdefault(each.port, []).append(each)
-    chosen = [*await _gathered(fixed)]
+    chosen = [*await _merge_ranges(fixed)]
     taken = _index(chosen)
     begin = int.from_bytes(cluster.entropy(4), "big")
     for number, choice in enumerate(wanted, 1):
@@ -184,7 +197,7 @@ async def choose(
             port = choice.wanted.first + ((begin if choice.anywhere else 0) + step) % count
             one = msgspec.structs.replace(choice.wanted, first=port)
             if (
-                not any(_takes(other, one) for other in others.get(port, ()))
+                not any(_occupies(other, one) for other in others.get(port, ()))
                 and next(taken.clashing(one), None) is None
                 and next(cluster.locks.publishing.clashing(one), None) is None
                 and next(cluster.published.clashing(one), None) is None
@@ -200,7 +213,7 @@ async def choose(
             one = choice.wanted
         chosen.append(one)
         taken.add(None, one)
-    return recorded(joined(chosen))
+    return stored_form(merge_adjacent(chosen))
 
 
 def _index(publications: Iterable[Publication]) -> PortIndex[None]:
@@ -210,16 +223,16 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
     return index
 
 
-def _tunnel(settings: Settings) -> Listener:
+def _vxlan_listener(settings: Settings) -> Listener:
     """Return a dummy socket on the VXLAN UDP port, so that the port is never published, even if unused."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, settings.vxlan.port, 0)
 
 
 def _in_the_way(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
-    return any(_takes(listener, one) for one in wanted.at(listener.protocol, listener.port))
+    return any(_occupies(listener, one) for one in wanted.at(listener.protocol, listener.port))
 
 
-def _takes(listener: Listener | ForeignPort, one: Publication) -> bool:
+def _occupies(listener: Listener | ForeignPort, one: Publication) -> bool:
     if listener.protocol != one.protocol or not one.first <= listener.port < one.first + one.count:
         return False
     if not set(listener.families) & set(one.families()):
@@ -240,9 +253,11 @@ def reserved(
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
         for id_, other in tables.published.clashing(one):
-            raise InUse(_has(one, other, f"endpoint {tables.endpoints[id_].name}"), OTHER_PORT, [id_])
+            raise InUse(
+                _port_taken_text(one, other, f"endpoint {tables.endpoints[id_].name}"), OTHER_PORT, [id_]
+            )
         for id_, other in coming.clashing(one):
-            raise InUse(_has(one, other, "an endpoint that is being attached"), OTHER_PORT, [id_])
+            raise InUse(_port_taken_text(one, other, "an endpoint that is being attached"), OTHER_PORT, [id_])
     for one in wanted:
         coming.add(endpoint, one)
     try:
@@ -252,7 +267,7 @@ def reserved(
             coming.remove(endpoint, one)
 
 
-def _has(one: Publication, other: Publication, holder: str) -> str:
+def _port_taken_text(one: Publication, other: Publication, holder: str) -> str:
     return (
         f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host is already used by "
         f"{holder} ({other})"

@@ -37,7 +37,9 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
                 continue
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
-            ended = await gone(cluster, cluster.reconciler, cluster.kernel, cluster.locks, holders)
+            ended = await with_dead_container(
+                cluster, cluster.reconciler, cluster.kernel, cluster.locks, holders
+            )
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
                     error.hint += _forget_hint(cluster, holders)
@@ -57,7 +59,7 @@ def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     return ""
 
 
-async def gone(
+async def with_dead_container(
     tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks, holders: Iterable[EndpointId]
 ) -> set[EndpointId]:
     """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
@@ -70,22 +72,22 @@ async def gone(
         return set()
     ask = reconciler.in_kernel_thread
     ended = await ask(kernel.ended, {each.host_if: each.parent_index for each in there.values()})
-    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_left(locks, id_)}
+    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_abandoned(locks, id_)}
     here = await ask(kernel.links_exist, [*waiting]) if waiting else ()
     never_taken = {waiting[name] for name in here}
     return never_taken | {id_ for id_, each in there.items() if each.host_if in ended}
 
 
-def _is_left(locks: Locks, endpoint: EndpointId) -> bool:
+def _is_abandoned(locks: Locks, endpoint: EndpointId) -> bool:
     """Return whether nobody is still going to move the endpoint's device into a container.
 
     That is so if the container runtime has finished with the endpoint, or the attaching process has exited.
     """
     caller = locks.callers.get(endpoint)
-    return endpoint in locks.left or (caller is not None and not _runs(caller))
+    return endpoint in locks.left or (caller is not None and not _process_exists(caller))
 
 
-def _runs(pid: int) -> bool:
+def _process_exists(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

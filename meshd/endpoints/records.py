@@ -47,7 +47,7 @@ def first_item(
     return Item(Kind.ENDPOINT, endpoint_id, version, endpoint, origin=tables.me, seq=writer.next_seq())
 
 
-def following(tables: Tables, writer: RecordWriter, item: Item, body: Body, *, dead: bool = False) -> Item:
+def next_version(tables: Tables, writer: RecordWriter, item: Item, body: Body, *, dead: bool = False) -> Item:
     """Build the next version of one of this host's records.
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old

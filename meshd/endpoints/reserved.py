@@ -21,7 +21,7 @@ from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.locks import Locks, Reserved
 from meshd.state.addresses.layout import Layout, Prefix
-from meshd.state.addresses.singles import Allotted
+from meshd.state.addresses.singles import Allocation
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of
 
 RESERVED_S = 60.0
@@ -47,7 +47,7 @@ async def reserve(
     the second returns that reservation. Raises the same errors as attach.
     """
     cluster = ctx.cluster
-    earlier = _other_half(cluster.locks, network.id, subnet, want, within)
+    earlier = _half_claimed_reservation(cluster.locks, network.id, subnet, want, within)
     if earlier is not None:
         both = msgspec.structs.replace(earlier, families=earlier.families | {subnet.version})
         cluster.locks.reserved[earlier.endpoint] = both
@@ -58,19 +58,19 @@ async def reserve(
     to = Recipient(
         ctx.address_ctx,
         network,
-        _first(Layout.of(network), subnet),
+        _single_family_layout(Layout.of(network), subnet),
         fresh_endpoint_id(cluster, cluster.entropy),
     )
 
-    async def allot(wanted: tuple[bytes, ...]) -> Allotted:
+    async def allot(wanted: tuple[bytes, ...]) -> Allocation:
         if facts.driver in LAN_DRIVERS:
-            async with lan.place(cluster, ctx.adoption, network, None) as where:
+            async with lan.choose_parent(cluster, ctx.adoption, network, None) as where:
                 return await lan.claim(to, wanted, where.parent, alone=True)
         if within is not None and not wanted:
-            return await per_family.allot_within(to, within)
-        return await per_family.allot(to, wanted, alone=True)
+            return await per_family.allocate_within(to, within)
+        return await per_family.allocate(to, wanted, alone=True)
 
-    formers = [each for each in requester.formers if _fits(each.ips, subnet, within)]
+    formers = [each for each in requester.formers if _satisfies(each.ips, subnet, within)]
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
         recovered = await former.recover(to, formers, allot)
         allotted = recovered or await allot(() if want is None else (want,))
@@ -82,20 +82,20 @@ async def reserve(
     return made
 
 
-def _fits(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
+def _satisfies(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
     """Return whether one of ``ips`` can answer a request for an address of the subnet's family."""
     addresses = map(ipaddress.ip_address, ips)
     return any(ip.version == subnet.version and (within is None or ip in within) for ip in addresses)
 
 
-def _first(layout: Layout, subnet: Prefix) -> Layout:
+def _single_family_layout(layout: Layout, subnet: Prefix) -> Layout:
     """Return a network's address layout with only the subnets of one IP family, starting with ``subnet``."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
     return msgspec.structs.replace(layout, spaces=tuple(of_family))
 
 
-def _other_half(
+def _half_claimed_reservation(
     locks: Locks, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
     """Find the newest dual-stack reservation from which Docker has so far requested only one address.
@@ -110,7 +110,7 @@ def _other_half(
         for reserved in locks.reserved.values()
         if reserved.network == network and subnet.version not in reserved.families
         if want is not None or subnet.version == 6  # Docker requests IPv4 first
-        for ip in reserved.allotted.ips
+        for ip in reserved.allocation.ips
         if len(ip) * 8 == subnet.max_prefixlen and want in (None, ip)
         if within is None or want is not None or ipaddress.ip_address(ip) in within
     ]
@@ -122,7 +122,7 @@ def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[Reser
     return [
         reserved
         for reserved in locks.reserved.values()
-        if reserved.network == network and not {*ips}.isdisjoint(reserved.allotted.ips)
+        if reserved.network == network and not {*ips}.isdisjoint(reserved.allocation.ips)
     ]
 
 
@@ -140,11 +140,11 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
         return None
     (first, *others), layout = found, Layout.of(network)
     families = {subnet.prefix.version for subnet in layout.subnets}
-    if {*ips} <= {*first.allotted.ips} and len(first.allotted.ips) == len(families):
+    if {*ips} <= {*first.allocation.ips} and len(first.allocation.ips) == len(families):
         return first
     mine = frozenset(reserved.endpoint for reserved in found)
     try:
-        allotted = await per_family.allot(
+        allotted = await per_family.allocate(
             Recipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
         )
     except BaseException:
@@ -153,7 +153,9 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
     finally:
         for reserved in others:
             free(cluster, ctx.adoption, network.id, reserved.endpoint)
-    return msgspec.structs.replace(first, allotted=allotted, named=any(reserved.named for reserved in found))
+    return msgspec.structs.replace(
+        first, allocation=allotted, named=any(reserved.named for reserved in found)
+    )
 
 
 def drop(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
@@ -173,7 +175,7 @@ def free(cluster: Cluster, adoption: Adoption, network: NetworkId, endpoint: End
     cluster.usage.unreserve(endpoint)
     facts = cluster.networks.get(network)
     if facts is not None and facts.driver in LAN_DRIVERS and lan.may_be_made_for(parent_of(facts) or ""):
-        cluster.tasks.background(lan.sweep, cluster, adoption)
+        cluster.tasks.background(lan.delete_unused_vlans, cluster, adoption)
 
 
 def expire(cluster: Cluster, adoption: Adoption, now: float) -> None:

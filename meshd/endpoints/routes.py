@@ -7,14 +7,14 @@ from meshd.endpoints import views
 from meshd.endpoints.attach import attach
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, find
-from meshd.endpoints.propagation import Propagation, away
+from meshd.endpoints.propagation import Propagation, unreachable_hosts
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.endpoints.steps import NamespaceState, StepShape, steps_for
 from meshd.endpoints.views import AttachedShape, EndpointShape, Listings, ReachedShape
 from meshd.errors import BadRequest, NotFound
 from meshd.http.exchange import Response
-from meshd.http.route import REMOVED, Call, Content, Made, Query, RemovedShape, Route, hosts_named
+from meshd.http.route import REMOVED, Call, Content, CreateResult, Query, RemovedShape, Route, hosts_named
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
@@ -55,7 +55,7 @@ async def _list_endpoints(
 
 async def _attach(
     ctx: EndpointContext, resolver: Resolver, call: Call, body: AttachRequest
-) -> Made[AttachedShape]:
+) -> CreateResult[AttachedShape]:
     """Create an endpoint for a network namespace on this host.
 
     The daemon creates the interface but never enters the namespace. The caller must configure the interface
@@ -67,7 +67,7 @@ async def _attach(
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
     found = await reclaim_and_retry(ctx, lambda: attach(ctx, wanted))
-    return Made(views.EndpointView(ctx.cluster, resolver).attached(found), found.created)
+    return CreateResult(views.EndpointView(ctx.cluster, resolver).attached(found), found.created)
 
 
 async def _get_steps(
@@ -97,7 +97,7 @@ async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: Cal
     endpoint = find(tables, call.path_value)
     names = tables.host_name
     # List the unreachable hosts first, because the endpoint may be detached during the wait.
-    unreachable = [*map(names, away(tables, endpoint))]
+    unreachable = [*map(names, unreachable_hosts(tables, endpoint))]
     return ReachedShape([*map(names, await propagation.wait(endpoint))], unreachable)
 
 

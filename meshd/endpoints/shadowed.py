@@ -21,12 +21,12 @@ SHADOWED = AlarmKind("shadowed-sockets", check="other programs")
 _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
-async def shadowed(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> Alarm | None:
+async def shadowed_sockets_alarm(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> Alarm | None:
     """Return an alarm about host sockets whose traffic goes to a published port. Raises KernelError."""
     if not any((found := tables.endpoints.get(id_)) and found.published for id_ in tables.attachments):
         return None
     sockets = await reconciler.in_kernel_thread(kernel.listeners)
-    told = sorted({text for socket in sockets for text in _before(tables, socket)})
+    told = sorted({text for socket in sockets for text in _shadowing_ports(tables, socket)})
     if not told:
         return None
     return SHADOWED(
@@ -37,7 +37,7 @@ async def shadowed(tables: Tables, reconciler: Reconciler, kernel: Namespace) ->
     )
 
 
-def _before(tables: Tables, socket: Listener) -> Iterator[str]:
+def _shadowing_ports(tables: Tables, socket: Listener) -> Iterator[str]:
     """Yield a description of each published port that diverts a host socket's traffic to a container."""
     if socket.address == _LOOPBACK_V6:
         return  # ports are never published on ::1

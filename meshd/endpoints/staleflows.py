@@ -14,7 +14,7 @@ from meshd.plan.served import Served
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.runtime.tasks import Tasks
-from meshd.state.addresses.singles import places
+from meshd.state.addresses.singles import occupied_indices
 from meshd.state.store import Change
 
 EVERY_S = 5.0
@@ -51,7 +51,7 @@ class StaleFlows:
         if isinstance(before, Endpoint) and not is_same and self._is_seen_here(change, before):
             self._released |= dict.fromkeys(before.ips, _Interface(id_, before.mac, before.created_ms))
             # The record of the address's next holder may have overtaken the tombstone.
-            for network, index in places(before):
+            for network, index in occupied_indices(before):
                 for holder in self._tables.usage.of(network).holders.get(index, ()):
                     self._assigned(holder)
         self._assigned(id_)
@@ -84,4 +84,4 @@ class StaleFlows:
         self._released.clear()
         if released:
             forget = self._kernel.forget_connections
-            await self._reconciler.in_kernel_thread(forget, FlowChanges(given_up=released))
+            await self._reconciler.in_kernel_thread(forget, FlowChanges(released_ips=released))

@@ -63,7 +63,7 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     steps = [
         *([inside.set_mtu(plumb.ifname, plumb.mtu)] if state.moved else []),
         *inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved),
-        *inside.ways_out(plumb.ifname, plumb.ways, routes, seen),
+        *inside.source_routing_steps(plumb.ifname, plumb.ways, routes, seen),
     ]
     # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
     records = (step.record() for step in steps if step.message or step.optional)

@@ -3,7 +3,7 @@
 import msgspec
 import structlog
 
-from meshd.addresses.per_family import who_has
+from meshd.addresses.per_family import endpoints_with_address
 from meshd.endpoints import hostaccess
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.originals import former_identities
@@ -32,9 +32,9 @@ async def take_over(
         return  # the endpoint has a tombstone; usually a detach was interrupted before it deleted the device
     adoption.lost_state = True
     item = (
-        _anew(cluster, cluster.writer, cluster.clock, found)
+        _rebuild_record(cluster, cluster.writer, cluster.clock, found)
         if record is None
-        else _as_mine(cluster, cluster.writer, record)
+        else _with_own_host(cluster, cluster.writer, record)
     )
     if item is None:
         return
@@ -49,7 +49,9 @@ async def take_over(
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 
-def _anew(tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndpoint) -> Item | None:
+def _rebuild_record(
+    tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndpoint
+) -> Item | None:
     """Build a record for a running endpoint that no host knows.
 
     Returns None if the endpoint has no address that its network could have assigned, or if its address is
@@ -57,7 +59,7 @@ def _anew(tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndp
     """
     network, now = networks.by_id(tables, found.network), clock.wall_ms()
     body = recovered.endpoint(found, Layout.of(network), tables.me, now)
-    if body is None or any(who_has(tables, network, ip) for ip in body.ips):
+    if body is None or any(endpoints_with_address(tables, network, ip) for ip in body.ips):
         return None
     if found.own:
         body = msgspec.structs.replace(body, name=hostaccess.own_name(tables))
@@ -68,7 +70,7 @@ def _anew(tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndp
     return first_item(tables, writer, id_, body, local=local, since=since)
 
 
-def _as_mine(tables: Tables, writer: RecordWriter, record: Item) -> Item | None:
+def _with_own_host(tables: Tables, writer: RecordWriter, record: Item) -> Item | None:
     """Return an endpoint's record with this host as its owner, or None if another machine owns it.
 
     A record may name a host id that this machine had before it lost its state. Such a host is recognised by

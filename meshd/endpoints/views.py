@@ -26,7 +26,7 @@ from meshd.model import (
 )
 from meshd.networks import networks
 from meshd.plan import publish
-from meshd.plan.source_routing import Way, ways
+from meshd.plan.source_routing import Way, source_routes
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.singleflight import SingleFlightByKey
 from meshd.state import labels, readiness
@@ -119,7 +119,7 @@ class EndpointView:
             text_mac(endpoint.mac),
             endpoint.ifname,
             "stale" if why else "up",
-            publish.shown(endpoint.published) if endpoint.published else [],
+            publish.display_ports(endpoint.published) if endpoint.published else [],
             host_id,
             network_id,
             why,
@@ -150,7 +150,7 @@ class EndpointView:
 
     def _network(self, network: NetworkId) -> tuple[str, str]:
         id_ = text_id(network)
-        found = self._networks[network] = self._cluster.networks.shown(network) or id_, id_
+        found = self._networks[network] = self._cluster.networks.display_name(network) or id_, id_
         return found
 
     def _ips(self, endpoint: Endpoint) -> list[str]:
@@ -172,26 +172,28 @@ class EndpointView:
             mac=text_mac(endpoint.mac),
             mtu=networks.mtu(self._cluster, found.network),
             addresses=self._ips(endpoint),
-            routes=[*interface.routes_inside(body, endpoint), *interface.default_routes(body, endpoint)],
+            routes=[*interface.on_link_routes(body, endpoint), *interface.default_routes(body, endpoint)],
             ipv6=any(len(ip) > 4 for ip in endpoint.ips),
             existing=not found.created,
             warnings=list(found.warnings),
-            ways=list(self._ways(found)),
+            ways=list(self._source_routes(found)),
             name_server=interface.name_server(body, endpoint),
             link_local=interface.link_local_address(body, endpoint),
         )
 
-    def _ways(self, found: Attached) -> Iterator[Way]:
+    def _source_routes(self, found: Attached) -> Iterator[Way]:
         """Yield the source routing for each address in a namespace, those of ``found`` first."""
         attachments, attachment = self._cluster.attachments, found.attachment
-        there = attachments.within(attachment.boot_id, attachment.netns_cookie)
+        there = attachments.in_namespace(attachment.boot_id, attachment.netns_cookie)
         ids = (found.id, *(other for other in there if other != found.id))
         endpoints = [each for id_ in ids if (each := self._cluster.endpoints.get(id_)) is not None]
         for endpoint in endpoints:
             if (network := self._cluster.networks.get(endpoint.network)) is not None:
                 shared = sum(other.network == endpoint.network for other in endpoints) > 1
                 gateways = interface.gateways_of(network, endpoint)
-                yield from ways(network, endpoint, gateways, self._resolver.redirected, shared=shared)
+                yield from source_routes(
+                    network, endpoint, gateways, self._resolver.redirected, shared=shared
+                )
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:

@@ -1,6 +1,6 @@
 """Rewrites running endpoints' records that the store has dropped after a restore (runtime/running.py)."""
 
-from meshd.endpoints.records import first_item, following
+from meshd.endpoints.records import first_item, next_version
 from meshd.model import Endpoint, Kind
 from meshd.runtime.cluster import Cluster
 
@@ -21,7 +21,7 @@ class Voided:
             if id_ not in cluster.attachments or cluster.me in cluster.forgotten:
                 cluster.let_go(id_)
             elif cluster.store.get(Kind.ENDPOINT, id_) is None:
-                await cluster.writer.commit([following(cluster, cluster.writer, item, item.body)])
+                await cluster.writer.commit([next_version(cluster, cluster.writer, item, item.body)])
             else:
                 await cluster.writer.commit(
                     [first_item(cluster, cluster.writer, id_, item.body, local=False)]

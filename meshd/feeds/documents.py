@@ -56,23 +56,25 @@ class Documents:
         # After an error, a reader keeps its last document. An incomplete one would remove working routes.
         if cluster.alarms.state_in_doubt and not cluster.node.in_sync(cluster.clock.now()):
             raise Unavailable("this host may have lost records", "see: meshctl status")
-        networks = self._chosen(client.networks, request.query)
-        async with self._turn(feed):
+        networks = self._select_networks(client.networks, request.query)
+        async with self._rate_limited(feed):
             return Response(200, await self._builders[feed](networks))
 
-    def _chosen(self, visible: Collection[NetworkId], query: dict[str, str]) -> Collection[NetworkId]:
+    def _select_networks(
+        self, visible: Collection[NetworkId], query: dict[str, str]
+    ) -> Collection[NetworkId]:
         if unknown := query.keys() - {"network"}:
             raise BadRequest(
                 f"the parameter {min(unknown)[:80]!r} is unknown", "only network=NAME is allowed"
             )
         if (name := query.get("network")) is None:
             return frozenset(visible)
-        if found := [id_ for id_ in visible if self._cluster.networks.shown(id_) == name]:
+        if found := [id_ for id_ in visible if self._cluster.networks.display_name(id_) == name]:
             return found
         raise NotFound(f"the caller is on no network {name[:80]!r}")
 
     @contextlib.asynccontextmanager
-    async def _turn(self, feed: str) -> AsyncIterator[None]:
+    async def _rate_limited(self, feed: str) -> AsyncIterator[None]:
         async with self._turns[feed]:
             await trio.sleep_until(self._next_at[feed])
             before = time.thread_time()
@@ -98,6 +100,6 @@ class Documents:
         endpoint = cluster.endpoints[id_]
         services = [table[service].name for service in table.selecting(id_)]
         context = prometheus.Context(
-            cluster.networks.shown(endpoint.network) or "", cluster.host_name(endpoint.host), services
+            cluster.networks.display_name(endpoint.network) or "", cluster.host_name(endpoint.host), services
         )
         return prometheus.target_group(id_, endpoint, context)

@@ -35,7 +35,9 @@ class FeedsFeature(Feature):
 
         def conflict() -> Alarm | None:
             for name, *ids in self.host_names.conflicts(cluster.networks):
-                owner, other = (f"{cluster.networks.shown(table[i].network)}/{table[i].name}" for i in ids)
+                owner, other = (
+                    f"{cluster.networks.display_name(table[i].network)}/{table[i].name}" for i in ids
+                )
                 return CONTESTED(
                     f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}",
                     "remove the name from one service's label, or run: "

@@ -47,8 +47,8 @@ def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> Targe
         "host": context.host,
         "ipv4": next((ip for ip in ips if ":" not in ip), ""),
         "ipv6": next((ip for ip in ips if ":" in ip), ""),
-        "aliases": _listed(endpoint.aliases),
-        "services": _listed(context.services),
+        "aliases": _comma_wrapped(endpoint.aliases),
+        "services": _comma_wrapped(context.services),
         "readiness": readiness.overall(endpoint).state,
     }
     for key, value in own.items():
@@ -59,7 +59,7 @@ def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> Targe
     }
 
 
-def _listed(names: Iterable[str]) -> str:
+def _comma_wrapped(names: Iterable[str]) -> str:
     """Join names as ",a,b,", so that the pattern ".*,a,.*" finds a name in any position."""
     text = ",".join(sorted(names))
     return f",{text}," if text else ""

@@ -28,7 +28,7 @@ A running host sends datagrams every few seconds, even if it gets no replies.
 """
 
 
-def families(me: Member, others: Iterable[Member]) -> Alarm | None:
+def mixed_families_alarm(me: Member, others: Iterable[Member]) -> Alarm | None:
     """Return an alarm about peers that use IPv6 while this host uses IPv4, or the reverse."""
     apart = [member for member in others if len(member.facts.address) != len(me.facts.address)]
     if not apart:
@@ -36,13 +36,13 @@ def families(me: Member, others: Iterable[Member]) -> Alarm | None:
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
     return FAMILIES(
         f"this host has an {here} address and cannot reach these hosts, which have {there} addresses: "
-        f"{_listed(apart)}",
+        f"{_names(apart)}",
         "set [gossip] bind to the same address family on all hosts, then run where you changed it",
         remedy="systemctl restart meshd",
     )
 
 
-def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[Alarm]:
+def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[Alarm]:
     """Explain, as far as possible, why some hosts answer only over TCP.
 
     ``seen`` maps each peer to the packed source address from which it last saw this host connect.
@@ -50,34 +50,34 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
     silent = [member for member in others if member.degraded and not member.cut_off]
     astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
     rest = [member for member in silent if member not in astray]
-    heard = [member for member in rest if _spoke(member, member.unanswered_since)]
+    heard = [member for member in rest if _heard_since(member, member.unanswered_since)]
     unheard = [member for member in rest if member not in heard]
     alarms = []
     if astray:
         there = text_ip(seen[astray[0].id])
         summary = (
             f"NAT changes this host's address: it advertises {text_ip(me.facts.address)}, "
-            f"but is seen at {there} by {_listed(astray)}"
+            f"but is seen at {there} by {_names(astray)}"
         )
         hint = f'if those hosts can reach this host at {there}, set [gossip] advertise = "{there}", then'
         alarms.append(TCP_ONLY(summary, hint, remedy="meshctl reload"))
     if heard:
         summary = (
-            f"UDP datagrams to {_listed(heard)} are not answered, "
+            f"UDP datagrams to {_names(heard)} are not answered, "
             "although TCP works and incoming datagrams arrive: "
             "this host's outgoing UDP traffic is being lost"
         )
         alarms.append(TCP_ONLY(summary, "check the firewalls on both hosts and between them"))
     if unheard:
         summary = (
-            f"UDP datagrams to {_listed(unheard)} are not answered and none have arrived from there since, "
+            f"UDP datagrams to {_names(unheard)} are not answered and none have arrived from there since, "
             "although TCP works"
         )
         alarms.append(TCP_ONLY(summary, "check that the firewalls allow UDP in both directions"))
     return alarms
 
 
-class Recurring(Generic[T]):
+class RepeatFilter(Generic[T]):
     """Filters out one-off observations: an observation counts once it has been made twice.
 
     An observation is forgotten if it is not repeated within HEARD_S. One unexpected source address proves
@@ -87,7 +87,7 @@ class Recurring(Generic[T]):
     def __init__(self) -> None:
         self._seen: dict[T, tuple[float, float]] = {}
 
-    def look(self, found: Iterable[T], now: float) -> list[T]:
+    def check(self, found: Iterable[T], now: float) -> list[T]:
         """Add the current observations, and return those that were made at least twice."""
         for each in found:
             self._seen[each] = self._seen.get(each, (now, now))[0], now
@@ -95,23 +95,23 @@ class Recurring(Generic[T]):
         return [each for each, (first, last) in self._seen.items() if last > first]
 
 
-class Translated:
+class NatDetector:
     """Detects hosts behind NAT, whose datagrams come from an address other than the one in their record."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._astray: Recurring[tuple[HostId, bytes, bytes]] = Recurring()
+        self._astray: RepeatFilter[tuple[HostId, bytes, bytes]] = RepeatFilter()
 
-    def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
+    def check(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
         """Return an alarm about hosts behind NAT. ``heard`` maps each host to its latest source address."""
         facts = {member.id: member.facts for member in others}
         found = [
             (member.id, member.facts.address, heard[member.id].packed)
             for member in others
-            if _spoke(member, self._looked) and member.id in heard
+            if _heard_since(member, self._looked) and member.id in heard
         ]
         self._looked = now
-        lasting = self._astray.look([each for each in found if each[1] != each[2]], now)
+        lasting = self._astray.check([each for each in found if each[1] != each[2]], now)
         moved = [
             f"{facts[id_].name} advertises {text_ip(ip)}, but its packets come from {text_ip(source)}"
             for id_, ip, source in lasting
@@ -132,11 +132,11 @@ class SharedAddresses:
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._by_turns: Recurring[bytes] = Recurring()
+        self._by_turns: RepeatFilter[bytes] = RepeatFilter()
         self._claims: dict[HostId, tuple[int, bytes]] | None = None
         self._after_me: set[HostId] = set()
 
-    def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> Alarm | None:
+    def check(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> Alarm | None:
         """Return an alarm if two peers keep sending from one address, or a peer claims this host's address.
 
         A reinstalled host raises no alarm, because its old identity has stopped sending. ``settled`` means
@@ -147,9 +147,9 @@ class SharedAddresses:
         for member in others:
             at.setdefault(member.facts.address, []).append(member)
         mine = at.pop(me.facts.address, [])
-        both = [ip for ip, members in at.items() if sum(_spoke(m, self._looked) for m in members) > 1]
+        both = [ip for ip, members in at.items() if sum(_heard_since(m, self._looked) for m in members) > 1]
         self._looked = now
-        found = [_listed(at[ip]) for ip in self._by_turns.look(both, now) if len(at.get(ip, ())) > 1]
+        found = [_names(at[ip]) for ip in self._by_turns.check(both, now) if len(at.get(ip, ())) > 1]
         found += self._taken(mine, others, settled=settled)
         if not found:
             return None
@@ -167,15 +167,15 @@ class SharedAddresses:
         self._claims = claims if settled else None
         self._after_me &= {member.id for member in mine}
         began = [member for member in mine if member.id in self._after_me]
-        return [f"this host and {_listed(began)}"] if began else []
+        return [f"this host and {_names(began)}"] if began else []
 
 
-def _spoke(member: Member, since: float | None) -> bool:
+def _heard_since(member: Member, since: float | None) -> bool:
     """Return whether a datagram has come from a host after the time ``since``."""
     return member.last_seen is not None and since is not None and member.last_seen > since
 
 
-def _listed(members: Iterable[Member]) -> str:
+def _names(members: Iterable[Member]) -> str:
     names = sorted(f"{m.facts.name} ({text_id(m.id)[:8]} at {text_ip(m.facts.address)})" for m in members)
     return text_first(names, PEERS_NAMED_MAX)
 
@@ -184,9 +184,9 @@ class AddressChecks:
     """Runs all of this module's periodic checks."""
 
     def __init__(self) -> None:
-        self._shared, self._translated = SharedAddresses(), Translated()
+        self._shared, self._translated = SharedAddresses(), NatDetector()
 
-    def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
+    def check(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms about shared addresses, NAT and mixed IP versions.
 
         ``heard`` maps each host to the source address of its latest datagram. ``settled`` means that this
@@ -194,6 +194,6 @@ class AddressChecks:
         """
         me, now, gone = cluster.members[cluster.me], cluster.clock.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
-        cluster.alarms.update(SHARED, self._shared.look(me, others, now, settled=settled))
-        cluster.alarms.update(TRANSLATED, self._translated.look(others, heard, now))
-        cluster.alarms.update(FAMILIES, families(me, others))
+        cluster.alarms.update(SHARED, self._shared.check(me, others, now, settled=settled))
+        cluster.alarms.update(TRANSLATED, self._translated.check(others, heard, now))
+        cluster.alarms.update(FAMILIES, mixed_families_alarm(me, others))

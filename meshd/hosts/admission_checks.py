@@ -58,14 +58,14 @@ class NewToken(NamedTuple):
     seeds: list[Address]
 
 
-def look(cluster: Cluster) -> None:
+def update_alarm(cluster: Cluster) -> None:
     """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
-    cluster.alarms.update(REFUSED, _refused(cluster) or _unanswered(cluster))
+    cluster.alarms.update(REFUSED, _refusal_alarm(cluster) or _no_answer_alarm(cluster))
 
 
 def join_refusal(cluster: Cluster) -> JoinRefusal | None:
     """Return the current refusal to admit this host, if `meshctl join` can report or resolve it."""
-    refusal, alarm = cluster.node.ring_talk.refusal, _refused(cluster)
+    refusal, alarm = cluster.node.key_exchange.refusal, _refusal_alarm(cluster)
     if refusal is None or alarm is None:
         return None
     answer, host = refusal.reply
@@ -74,9 +74,9 @@ def join_refusal(cluster: Cluster) -> JoinRefusal | None:
     return JoinRefusal("token", alarm.summary, alarm.advice) if answer in TOKENS or not host else None
 
 
-def _refused(cluster: Cluster) -> Alarm | None:
+def _refusal_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm about the latest refusal to admit this host, unless a member has answered since."""
-    refusal = cluster.node.ring_talk.refusal
+    refusal = cluster.node.key_exchange.refusal
     if refusal is None or refusal.at < cluster.node.heard_at:
         return None
     answer, host = refusal.reply
@@ -87,12 +87,14 @@ def _refused(cluster: Cluster) -> Alarm | None:
             remedy="meshctl key trust KEY",
         )
     if answer in TOKENS:
-        return _rejoin(TOKENS[answer])
+        return _rejoin_alarm(TOKENS[answer])
     says = (
         f"{cluster.host_name(host)} says" if host else "the token was refused: the host that issued it says"
     )
     if answer == Answer.NOT_ADMITTED:
-        return _rejoin(f"{says} that this host is not admitted: it was not listed at the latest expulsion")
+        return _rejoin_alarm(
+            f"{says} that this host is not admitted: it was not listed at the latest expulsion"
+        )
     return REFUSED(
         f"{says} that this host was {'expelled' if answer == Answer.EXPELLED else 'forgotten'}",
         f"to rejoin as a new host, {REJOIN}",
@@ -100,7 +102,7 @@ def _refused(cluster: Cluster) -> Alarm | None:
     )
 
 
-def _unanswered(cluster: Cluster) -> Alarm | None:
+def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm if no peer answers.
 
     The cause may be a wrong ring key: a peer that cannot decrypt this host's datagrams cannot even refuse
@@ -110,22 +112,22 @@ def _unanswered(cluster: Cluster) -> Alarm | None:
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return None
     knows_nobody = len(cluster.members) == 1
-    source, at = node.ring_talk.last_unreadable
+    source, at = node.key_exchange.last_unknown_key
     member_there = source in node.swim.addresses.values()
     if now - at < UNREADABLE_S and (knows_nobody or member_there):
-        return _rejoin(
+        return _rejoin_alarm(
             f"{source} uses a key that this host does not have, so this host's key may be outdated"
         )
-    seeds = [str(address) for address in node.greetings.seeds if address != node.greetings.own]
+    seeds = [str(address) for address in node.hello_schedule.seeds if address != node.hello_schedule.own]
     if knows_nobody and seeds:
-        return _rejoin(
+        return _rejoin_alarm(
             f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd "
             "runs there and UDP and TCP are open both ways, this host's token is outdated"
         )
     return None
 
 
-def _rejoin(summary: str) -> Alarm:
+def _rejoin_alarm(summary: str) -> Alarm:
     return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
@@ -157,7 +159,7 @@ def read_token(keyring: Path) -> NewToken | None:
     seeds = founding.read(keyring).seeds
     if not seeds or not os.access(keyring, os.F_OK):
         return None
-    key = keys.parse_keyring(files.read_operators(keyring), str(keyring)).primary
+    key = keys.parse_keyring(files.read_config_text(keyring), str(keyring)).primary
     try:
         parsed = [seed.parse(text, 0) for text in seeds]
         return NewToken(key, [Address(str(ip_address(host)), port) for host, port in parsed])

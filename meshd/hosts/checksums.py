@@ -53,29 +53,31 @@ class Offload:
     def __init__(self) -> None:
         self.devices: Sequence[Device] = ()
         self._found: dict[Way, Outcome] = {}
-        self._turn: dict[Way, float] = {}  # when each pair of host and IP version was last tested
+        self._tested_at: dict[Way, float] = {}  # when each pair of host and IP version was last tested
 
     async def run(self, cluster: Cluster) -> None:
         """Test one host and family at a time, for ever."""
         while True:
-            await self.look(cluster, answered)
+            await self.check_next_host(cluster, is_answered)
             await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
 
-    async def look(self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]) -> None:
+    async def check_next_host(
+        self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
+    ) -> None:
         """Test checksum offload towards the next host in turn, and raise or clear the alarm.
 
         ``ask`` sends one test packet and returns whether it was accepted.
         """
-        ways = dict(_ways(cluster))
-        for seen in (self._found, self._turn):
+        ways = dict(_paths_to_test(cluster))
+        for seen in (self._found, self._tested_at):
             for way in seen.keys() - ways.keys():
                 del seen[way]
         if ways:
-            way = min(ways, key=lambda way: (self._turn.get(way, 0.0), way))
-            self._found[way] = await trial(*ways[way], ask)
-            self._turn[way] = cluster.clock.now()
+            way = min(ways, key=lambda way: (self._tested_at.get(way, 0.0), way))
+            self._found[way] = await check_path(*ways[way], ask)
+            self._tested_at[way] = cluster.clock.now()
         wrong = self._hosts("wrong", cluster.host_name)
-        cluster.alarms.update(ALARM, trouble(self.devices, wrong) if wrong else None)
+        cluster.alarms.update(ALARM, checksum_alarm(self.devices, wrong) if wrong else None)
 
     @property
     def outcome(self) -> Outcome:
@@ -102,14 +104,14 @@ class Offload:
         return sorted({name(h) + (f" ({FAMILIES[family]})" if h in several else "") for h, family in ways})
 
 
-def _ways(tables: Tables) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
+def _paths_to_test(tables: Tables) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
     """Yield each live peer and IP version to test, with the two hosts' --host-access addresses."""
     alive = set(tables.alive()) - {tables.me}
     for id_, network in tables.networks.items():
         if network.driver != "overlay" or not network.host_access:
             continue
         mine = _own_addresses(tables, id_, tables.me)
-        for host in sorted(alive & tables.endpoints.users(id_).keys()) if mine else ():
+        for host in sorted(alive & tables.endpoints.count_by_host(id_).keys()) if mine else ():
             theirs = _own_addresses(tables, id_, host)
             for family in mine.keys() & theirs.keys():
                 yield (host, family), (mine[family], theirs[family])
@@ -124,7 +126,7 @@ def _own_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int
     return {}
 
 
-async def trial(
+async def check_path(
     source: bytes, target: bytes, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
 ) -> Outcome:
     """Test whether packets from ``source`` reach ``target`` with correct checksums.
@@ -142,7 +144,7 @@ async def trial(
     return "wrong" if await ask(source, target, False) else "untested"
 
 
-async def answered(source: bytes, target: bytes, offload: bool) -> bool:
+async def is_answered(source: bytes, target: bytes, offload: bool) -> bool:
     """Send one packet to a host's overlay address, and return whether its kernel accepted it.
 
     With ``offload``, the NIC computes the checksum as usual. Without ``offload``, an IPv4 packet is sent with
@@ -173,7 +175,7 @@ async def answered(source: bytes, target: bytes, offload: bool) -> bool:
     return False
 
 
-def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
+def checksum_alarm(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
     """Return the alarm about wrong checksums, with the ethtool commands that disable offload."""
     off = [
         shell.command("ethtool", "-K", each.name)

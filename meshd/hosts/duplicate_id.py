@@ -45,11 +45,11 @@ def former_address(record: Item | None, here: Address) -> Address | None:
     return there if there != here else None
 
 
-def found(cluster: Cluster, event: Cloned) -> None:
+def handle_duplicate(cluster: Cluster, event: Cloned) -> None:
     """Stop this daemon or raise an alarm, because another daemon has the same identity."""
     where, state = text_ip(event.facts.address), cluster.settings.host.state_dir
     if event.yields:
-        cluster.tasks.spawn(give_way, state, where)
+        cluster.tasks.spawn(stop_as_copy, state, where)
         return
     cluster.alarms.report(
         CLONED(
@@ -68,12 +68,12 @@ def reset_instructions(settings: Settings) -> str:
     return f"systemctl stop meshd; {remove}; systemctl start meshd"
 
 
-async def give_way(state_dir: str, where: str) -> None:
+async def stop_as_copy(state_dir: str, where: str) -> None:
     """Stop this daemon, because it is a copy of the daemon at the address ``where``.
 
     At its next start, this daemon gets a new identity.
     """
-    identity.disown(Path(state_dir))
+    identity.mark_as_cloned(Path(state_dir))
     raise StateError(
         f"this host has the same identity as the host at {where}, which was running first: "
         "one disk is a copy of the other; this host's state has been set aside",
@@ -81,7 +81,7 @@ async def give_way(state_dir: str, where: str) -> None:
     )
 
 
-async def answers(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
+async def duplicate_answers(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
     """Return whether a daemon with this host's identity answers at ``there``.
 
     The answer must match a fresh challenge, so a replayed datagram does not count. ``udp`` is the gossip

@@ -39,7 +39,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
-    found = _found_out(cluster, cluster.settings)
+    found = _detected_values(cluster, cluster.settings)
     settings = []
     for table, keys in running.items():
         for name, value in keys.items():
@@ -59,11 +59,11 @@ async def settings(cluster: Cluster) -> list[Setting]:
 
 def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the file's settings with and without defaults. Raises ConfigError."""
-    text = files.read_operators(source)
+    text = files.read_config_text(source)
     return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))
 
 
-def _found_out(tables: Tables, settings: Settings) -> dict[str, str]:
+def _detected_values(tables: Tables, settings: Settings) -> dict[str, str]:
     """Return the values that the daemon has chosen itself for settings that are unset."""
     me = tables.members[tables.me]
     told = {"host.name": me.facts.name, "gossip.advertise": me.address.host}

@@ -12,19 +12,19 @@ import msgspec
 
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.hosts import ringkeys
-from meshd.hosts.leave import Handed, give_up, transferred
+from meshd.hosts.leave import Handed, commit_removal, transferred
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.node import Node
 from meshd.node import expulsion as records
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.state.lookup import hosts_meant
+from meshd.state.lookup import matching_hosts
 from meshd.swim.members import Member
 from meshd.wire import rolls
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
-from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.hostkeys import expulsion_text, verify_signature
 
 Signature = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{128}$")]
 Hex = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$")]
@@ -82,18 +82,18 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     ``without`` names further hosts to leave off the roll (the list of hosts that stay).
     """
     member, others = (
-        _named(cluster, cluster.node, host),
-        {_named(cluster, cluster.node, other).id for other in without},
+        _find_host(cluster, cluster.node, host),
+        {_find_host(cluster, cluster.node, other).id for other in without},
     )
     if not cluster.operator:
         raise Conflict(
             "this cluster has no operator key, which `expel` needs; nothing was changed",
             "create one: meshctl key operator",
         )
-    number = records.number(cluster.node, member.id)
-    text = expulsion(cluster.cluster_id, member.id, number)
+    number = records.expulsion_number(cluster.node, member.id)
+    text = expulsion_text(cluster.cluster_id, member.id, number)
     packed = roll_text = b""
-    if (roll := records.draw_up(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
+    if (roll := records.build_roll(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
         item = rolls.roll_item(roll, cluster.me)
         packed, roll_text = encode_item(item), rolls.text(cluster.cluster_id, member.id, item.id)
     elif others:
@@ -101,7 +101,7 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
             "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
         )
     listed = staying(cluster, member.id, others)
-    accounted = {member.id, *cluster.forgotten, *cluster.store.shut_out}
+    accounted = {member.id, *cluster.forgotten, *cluster.store.excluded_hosts}
     accounted.update(bytes.fromhex(each.id) for each in listed)
     left_out = sorted(map(cluster.host_name, cluster.members.keys() - accounted))
     return Draft(
@@ -129,21 +129,23 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
     hosts, or if the earlier roll is missing. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
-    member, node = _named(cluster, cluster.node, request.host), cluster.node
+    member, node = _find_host(cluster, cluster.node, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
-    if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):
+    if not verify_signature(
+        cluster.operator, signature, expulsion_text(cluster.cluster_id, member.id, request.number)
+    ):
         raise BadRequest("this is not the operator's signature for this host; nothing was changed")
     roll = _signed_roll(cluster, member.id, request) if request.roll or request.roll_signature else None
     earlier = node.authority.expelled.get(member.id)
-    if earlier is not None and (roll is None or _covered(cluster.node, earlier.roll, roll)):
+    if earlier is not None and (roll is None or _is_roll_redundant(cluster.node, earlier.roll, roll)):
         return member, transferred(cluster, member.id)
     if earlier is None:
         ringkeys.check_up_to_date(cluster.node)
     if not request.leave_out:
-        off_the_roll = () if roll is None else cluster.members.keys() - rolls.Listed(roll).hosts.keys()
+        off_the_roll = () if roll is None else cluster.members.keys() - rolls.RollIndex(roll).hosts.keys()
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.clock.wall_ms())
-    handed = await give_up(cluster, cluster.writer, member, items)
+    handed = await commit_removal(cluster, cluster.writer, member, items)
     # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
     # periodic job rotates the key later.
     if node.ring.can_make(node.authority):
@@ -151,12 +153,12 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     return member, handed
 
 
-def _covered(node: Node, earlier: bytes, roll: Roll) -> bool:
+def _is_roll_redundant(node: Node, earlier: bytes, roll: Roll) -> bool:
     """Return whether a new ``roll`` (a list of the hosts that stay) is redundant.
 
     It is redundant if the roll with the id ``earlier`` is stored, and the new roll excludes no further host.
     """
-    listed = rolls.Listed(roll).hosts
+    listed = rolls.RollIndex(roll).hosts
     return earlier in node.authority.rolls and all(each.id in listed for each in records.remaining(node))
 
 
@@ -168,18 +170,18 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
         roll, signature = None, b""
     if isinstance(roll, Roll) and roll.expelled == host:
         text = rolls.text(cluster.cluster_id, host, rolls.roll_id(roll))
-        if signed(cluster.operator, signature, text):
+        if verify_signature(cluster.operator, signature, text):
             return msgspec.structs.replace(roll, signature=signature)
     raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")
 
 
-def _named(tables: Tables, node: Node, host: str) -> Member:
+def _find_host(tables: Tables, node: Node, host: str) -> Member:
     """Find the only host, past or present, with this name, id or id prefix. Raises NotFound, Conflict."""
-    meant = sorted(hosts_meant(host, {member.id: member.facts.name for member in tables.members.values()}))
+    meant = sorted(matching_hosts(host, {member.id: member.facts.name for member in tables.members.values()}))
     if not meant:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members --all lists them")
     if len(meant) > 1:
-        listed = ", ".join(_described(tables, node, tables.members[each]) for each in meant)
+        listed = ", ".join(_describe_member(tables, node, tables.members[each]) for each in meant)
         raise Conflict(
             f"{host} matches {len(meant)} hosts: {listed}; nothing was changed",
             "specify the host by id: meshctl expel ID",
@@ -189,7 +191,7 @@ def _named(tables: Tables, node: Node, host: str) -> Member:
     return tables.members[meant[0]]
 
 
-def _described(tables: Tables, node: Node, member: Member) -> str:
+def _describe_member(tables: Tables, node: Node, member: Member) -> str:
     state = "forgotten" if member.id in tables.forgotten else str(member.state)
     state = "expelled" if member.id in node.authority.expelled else state
     return f"{text_id(member.id)} ({state}, {member.address.host})"

@@ -3,7 +3,7 @@
 import structlog
 
 from meshd.model import HostId, text_id
-from meshd.plan.expiry import aged, failed_since
+from meshd.plan.expiry import failed_since, long_failed
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State
 
@@ -28,7 +28,7 @@ class Expiry:
         failed = [member.id for member in cluster.members.values() if member.state == State.FAILED]
         self.failed_since = failed_since(self.failed_since, failed, now)
         age_s = cluster.settings.gossip.failed_rows_age_h * 3600
-        old = aged(self.failed_since, now, age_s, others_alive=len(cluster.alive()) > 1)
+        old = long_failed(self.failed_since, now, age_s, others_alive=len(cluster.alive()) > 1)
         if old == cluster.aged:
             return
         for host in sorted(old - cluster.aged):

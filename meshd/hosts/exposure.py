@@ -12,13 +12,13 @@ EXPOSED = AlarmKind("exposed-secrets", check="keys")
 OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
-def secrets(settings: Settings) -> list[Path]:
+def secret_files(settings: Settings) -> list[Path]:
     """Return the keyring and identity files. Anyone who can read them can act as a cluster member."""
     state = Path(settings.host.state_dir)
     return [Path(settings.gossip.keyring), state / "keyring", state / "identity"]
 
 
-def exposed(files: Iterable[Path]) -> Alarm | None:
+def exposure_alarm(files: Iterable[Path]) -> Alarm | None:
     """Return an alarm about the files that other users can access."""
     found = {}
     for file in files:

@@ -20,12 +20,12 @@ from meshd.hosts import (
 from meshd.hosts.address_checks import AddressChecks
 from meshd.hosts.checksums import Offload
 from meshd.hosts.expiry import Expiry
-from meshd.hosts.exposure import EXPOSED, exposed, secrets
+from meshd.hosts.exposure import EXPOSED, exposure_alarm, secret_files
 from meshd.hosts.mtuwatch import NARROWEST, MtuWatch, narrowest
 from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, namesakes
+from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
 from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
@@ -88,20 +88,20 @@ class HostsFeature(Feature):
 
         def host_changed(update: Update) -> None:
             if update.sender is not None and update.key.id == cluster.me:
-                cluster.tasks.background(own_record.uphold)
+                cluster.tasks.background(own_record.republish_if_stale)
             if not cluster.operator:
                 cluster.tasks.background(operators.learn_operator, cluster, self.own_record)
 
         def recheck_admission(_: object) -> None:
             if cluster.alarms.is_active(admission_checks.REFUSED):
-                admission_checks.look(cluster)
+                admission_checks.update_alarm(cluster)
 
         def member_changed(event: object) -> None:
             expiry.check()
             recheck_admission(event)
 
         def ring_changed(event: node.RingChanged) -> None:
-            cluster.tasks.background(self.ring_file.keep, cluster)
+            cluster.tasks.background(self.ring_file.save, cluster)
             recheck_admission(event)
             # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
             # stream open, so close all streams.
@@ -112,18 +112,18 @@ class HostsFeature(Feature):
 
         def check_addresses() -> None:
             settled = cluster.node.in_sync(cluster.clock.now())
-            address_checks.look(cluster, cluster.node.heard_from, settled=settled)
+            address_checks.check(cluster, cluster.node.heard_from, settled=settled)
 
         yield Hooks(
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
             on_event={
-                node.PathChanged: lambda _: self.mtu_watch.look(cluster),
+                node.PathChanged: lambda _: self.mtu_watch.check(cluster),
                 node.RingChanged: ring_changed,
                 node.JoinAsked: cluster.tasks.in_background(
                     partial(invitations.admit, cluster.writer, cluster.node, cluster.gossip, cluster.clock)
                 ),
-                node.Refused: lambda _: admission_checks.look(cluster),
-                swim.Cloned: partial(duplicate_id.found, cluster),
+                node.Refused: lambda _: admission_checks.update_alarm(cluster),
+                swim.Cloned: partial(duplicate_id.handle_duplicate, cluster),
                 swim.MemberAlive: member_changed,
                 swim.MemberFailed: member_changed,
                 DevicesChanged: lambda _: own_address.changed(),
@@ -133,24 +133,31 @@ class HostsFeature(Feature):
                 Job(partial(health.check_disk, cluster)),
                 Job(own_record.check_clone),
                 Job(cluster.check_bridge_netfilter),
-                Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
-                Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
-                Job(lambda: cluster.alarms.update(ALONE, no_peers.look(cluster))),
-                Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.blocked()))),
-                Job(partial(admission_checks.look, cluster)),
-                Job(partial(operators.look, cluster)),
+                Job(lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))),
+                Job(
+                    lambda: cluster.alarms.update(NAMESAKES, duplicate_names_alarm(cluster.members.values()))
+                ),
+                Job(lambda: cluster.alarms.update(ALONE, no_peers.check(cluster))),
+                Job(
+                    lambda: cluster.alarms.update(
+                        health.SHUT, health.blocked_forwarding_alarm(cluster.reconciler.blocked())
+                    )
+                ),
+                Job(partial(admission_checks.update_alarm, cluster)),
+                Job(partial(operators.update_alarm, cluster)),
                 Job(check_addresses),
                 Job(partial(check_tcp, cluster)),
                 Job(
                     lambda: cluster.alarms.update(
-                        reinstalled.REPLACED, reinstalled.unsettled(cluster, cluster.alarms, cluster.clock)
+                        reinstalled.REPLACED,
+                        reinstalled.replaced_hosts_alarm(cluster, cluster.alarms, cluster.clock),
                     )
                 ),
-                Job(own_record.uphold),
-                Job(partial(self.ring_file.keep, cluster)),
+                Job(own_record.republish_if_stale),
+                Job(partial(self.ring_file.save, cluster)),
                 Job(partial(ringkeys.change_if_due, cluster, self.ring_file)),
                 Job(partial(operators.drop_former, cluster, self.own_record)),
-                Job(partial(reinstalled.succeed, cluster), needs_sync=True),
+                Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
                 Job(partial(leave.take_over, cluster), needs_sync=True),
                 Job(
                     partial(leave.hand_back, cluster, cluster.writer, cluster.node, cluster.alarms),
@@ -171,7 +178,7 @@ class HostsFeature(Feature):
                     needs_sync=True,
                 ),
                 Job(expiry.check),
-                Job(partial(self.mtu_watch.look, cluster)),
+                Job(partial(self.mtu_watch.check, cluster)),
             ],
             queries=[
                 invitations.LIST.answered_by(
@@ -180,7 +187,7 @@ class HostsFeature(Feature):
                 invitations.REVOKE.answered_by(
                     partial(invitations.revoke_here, cluster, cluster.writer, cluster.node, cluster.clock)
                 ),
-                paths.QUERY.answered_by(partial(paths.measured, cluster, cluster.node, self.prober)),
+                paths.QUERY.answered_by(partial(paths.own_measurements, cluster, cluster.node, self.prober)),
                 NARROWEST.answered_by(partial(narrowest, cluster.node, cluster.gossip, cluster.clock)),
             ],
         )

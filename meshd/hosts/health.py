@@ -7,7 +7,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import KernelError
-from meshd.hosts.address_checks import unanswered
+from meshd.hosts.address_checks import tcp_only_alarms
 from meshd.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.networks import encryption
 from meshd.plan import desired
@@ -32,14 +32,16 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
-        found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
+        found += advice(
+            cluster.forwarding, *(desired.networks_with_egress(here, version) for version in (4, 6))
+        )
     if trouble := cluster.gossip.trouble():
-        found.append(_unsent(cluster, cluster.gossip, trouble))
-    found += unanswered(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
+        found.append(_send_error_alarm(cluster, cluster.gossip, trouble))
+    found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     return found
 
 
-def _unsent(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:
+def _send_error_alarm(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:
     """Return the alarm about a datagram that the kernel refused to send to a member or a seed."""
     for member in tables.members.values():
         if member.address == gossip.unsent_to and member.state != State.LEFT:
@@ -90,7 +92,7 @@ def check_disk(cluster: Cluster) -> None:
         cluster.alarms.clear(DISK)
 
 
-def shut(blocked: Mapping[Named, KernelError]) -> Alarm | None:
+def blocked_forwarding_alarm(blocked: Mapping[Named, KernelError]) -> Alarm | None:
     """Return an alarm if meshd could not add its accept rules to another firewall's forward chain."""
     for (_, what), error in [*blocked.items()][:1]:
         more = f" (meshctl diff has {len(blocked) - 1} more)" if len(blocked) > 1 else ""

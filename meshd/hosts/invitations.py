@@ -17,7 +17,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.model import Item, Kind, text_first, text_id
 from meshd.node import JoinAsked, Node
-from meshd.node.gate import NotCurrent, amended, invitation, token_id
+from meshd.node.gate import NotCurrent, invitation, next_token_record, token_id
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import Gossip
@@ -89,19 +89,21 @@ async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
     made = cluster.node.gate.token(key, once=request.once, expires_ms=expires_ms, now_ms=now_ms)
     async with _one_at_a_time:
         ended = [
-            item.key for item in cluster.store.live(Kind.INVITATION) if _long_over(cluster.node, item, now_ms)
+            item.key
+            for item in cluster.store.live(Kind.INVITATION)
+            if _expired_long_ago(cluster.node, item, now_ms)
         ]
         await cluster.writer.commit([made], ended)
     return key
 
 
-def _long_over(node: Node, item: Item, now_ms: int) -> bool:
-    ended = node.gate.ended(invitation(item), now_ms)
+def _expired_long_ago(node: Node, item: Item, now_ms: int) -> bool:
+    ended = node.gate.why_token_invalid(invitation(item), now_ms)
     ended_ms = invitation(item).expires_ms if ended == Answer.EXPIRED else item.version.counter
     return ended is not None and ended_ms < now_ms - REMEMBERED_MS
 
 
-async def bind_earlier(writer: RecordWriter, node: Node) -> None:
+async def bind_old_tokens(writer: RecordWriter, node: Node) -> None:
     """Tie tokens from an older meshd version to the current ring key, so that a rotation invalidates them.
 
     Call at start. Raises Unavailable (disk).
@@ -118,9 +120,9 @@ async def admit(writer: RecordWriter, node: Node, gossip: Gossip, clock: Clock, 
         if (applicant := gate.applicant(event.datagram, clock.now())) is None:
             return
         with contextlib.suppress(NotCurrent):  # the joining host will repeat its request
-            if records := gate.paperwork(applicant, clock.wall_ms()):
+            if records := gate.admission_records(applicant, clock.wall_ms()):
                 await writer.commit(records)
-            refusal = gate.judge(applicant, clock.wall_ms())
+            refusal = gate.applicant_refusal(applicant, clock.wall_ms())
             log.info(
                 "a host presented a join token", id=text_id(applicant.host), at=str(event.source),
                 token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
@@ -129,7 +131,7 @@ async def admit(writer: RecordWriter, node: Node, gossip: Gossip, clock: Clock, 
             gossip.pump()
 
 
-async def listed(cluster: Cluster) -> Tokens:
+async def list_all(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
     found, unanswered = await _ask_all(cluster, LIST, None)
     shared = ListedToken(_shared_id(cluster.node), "shared", STATES[None], "", None, None, [])
@@ -175,12 +177,12 @@ async def _ask_all(
     return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
 
-def _shown(tables: Tables, node: Node, clock: Clock, item: Item) -> ListedToken:
+def _describe_token(tables: Tables, node: Node, clock: Clock, item: Item) -> ListedToken:
     body = invitation(item)
     return ListedToken(
         id=token_id(item),
         kind="once" if body.once else "expiring",
-        state=STATES[node.gate.ended(body, clock.wall_ms())],
+        state=STATES[node.gate.why_token_invalid(body, clock.wall_ms())],
         host=tables.host_name(tables.me),
         created=body.created_ms / 1000 or None,
         expires=body.expires_ms / 1000 or None,
@@ -196,12 +198,12 @@ async def revoke_here(
         now_ms = clock.wall_ms()
         meant = [item for item in tables.store.live(Kind.INVITATION) if token_id(item) == id_]
         # Also make the token expire now, because after a downgrade, meshd would ignore the ``revoked`` field.
-        revoked = [amended(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
+        revoked = [next_token_record(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:
             await writer.commit(revoked)
-    return [_shown(tables, node, clock, item) for item in revoked]
+    return [_describe_token(tables, node, clock, item) for item in revoked]
 
 
 async def issued_here(tables: Tables, node: Node, clock: Clock, _: None) -> list[ListedToken]:
     """Answer another host's query for the tokens that this host has issued."""
-    return [_shown(tables, node, clock, item) for item in tables.store.live(Kind.INVITATION)]
+    return [_describe_token(tables, node, clock, item) for item in tables.store.live(Kind.INVITATION)]

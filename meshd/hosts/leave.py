@@ -25,7 +25,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_first, text_id
 from meshd.networks import peer_waits
 from meshd.networks.grant_requests import GrantRequests
-from meshd.networks.networks import relied_on
+from meshd.networks.networks import grant_recipients
 from meshd.node import Node, takeover
 from meshd.node.dismissal import FORGOTTEN
 from meshd.runtime.alarms import Alarms
@@ -36,15 +36,15 @@ from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.addresses.successors import (
-    line,
-    naming,
+    appointment_grant,
+    line_of_succession,
     successor_of_forgotten,
     successor_of_leaving,
     transfers,
 )
-from meshd.state.lookup import hosts_meant
+from meshd.state.lookup import matching_hosts
 from meshd.swim.members import Member, State
 
 log = structlog.get_logger()
@@ -88,10 +88,10 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
 
     Raises Unavailable if the disk fails or an attach does not finish.
     """
-    async with cluster.locks.planning:
+    async with cluster.locks.network_create_lock:
         cluster.alarms.suspend_allocation("this host is leaving the cluster")
         try:
-            await _at_rest(cluster.locks)
+            await _wait_for_attaches(cluster.locks)
             adopt_no_more(cluster, endpoint_ctx.adoption)
             await detach_all(endpoint_ctx, [*cluster.attachments])
             handed = await transfer(cluster, endpoint_ctx.address_ctx.grant_requests)
@@ -104,27 +104,27 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         log.warning(
             "left the cluster before these hosts confirmed the address transfer", hosts=handed.unconfirmed
         )
-    _good_bye(cluster)
+    _announce_and_stop(cluster)
     return handed
 
 
-async def _at_rest(locks: Locks) -> None:
+async def _wait_for_attaches(locks: Locks) -> None:
     """Wait for the attaches in progress. Raises Unavailable after LEAVE_REST_S.
 
     Without this wait, an attach could finish after `leave` has released all endpoints. The new endpoint would
     then use an address that was transferred to another host.
     """
     with trio.move_on_after(LEAVE_REST_S):
-        while not locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
+        while not locks.is_idle:  # noqa: ASYNC110 - many things end it, and it runs only once
             await trio.sleep(LEAVE_REST_STEP_S)
-    if not locks.at_rest:
+    if not locks.is_idle:
         raise Unavailable(
             f"an attach or detach has been in progress for {LEAVE_REST_S:g} s; nothing was released",
             "try again when it has finished (see meshctl events)",
         )
 
 
-def _good_bye(cluster: Cluster) -> None:
+def _announce_and_stop(cluster: Cluster) -> None:
     cluster.node.leave(cluster.clock.now())
     cluster.gossip.pump()
     cluster.left.set()
@@ -136,14 +136,14 @@ async def end_forgotten(cluster: Cluster, adoption: Adoption, forgotten: Forgott
     The daemon first waits until it is in sync with its peers, because only then may the reconciler delete
     meshd's kernel objects.
     """
-    cluster.alarms.report(FORGOTTEN(told(forgotten)))
+    cluster.alarms.report(FORGOTTEN(removal_message(forgotten)))
     adopt_no_more(cluster, adoption)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
         while not cluster.node.in_sync(cluster.clock.now()):  # noqa: ASYNC110 - changes with each probe
             await trio.sleep(LEAVE_ASK_S)
         cluster.reconciler.changed()
         await cluster.reconciler.settled()
-    _good_bye(cluster)
+    _announce_and_stop(cluster)
 
 
 async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
@@ -152,9 +152,9 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
-    alive = [host for host in relied_on(cluster) if host != cluster.me]
+    alive = [host for host in grant_recipients(cluster) if host != cluster.me]
     if alive and (
-        await peer_waits.unchecked(cluster.node, cluster.gossip, cluster.clock)
+        await peer_waits.awaited_for_freshness(cluster.node, cluster.gossip, cluster.clock)
         or cluster.alarms.state_in_doubt
     ):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
@@ -163,17 +163,17 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     def successor(key: bytes) -> HostId | None:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
-    before = _given_before(cluster)
+    before = _earlier_transfers(cluster)
     await _write_roots(cluster, cluster.writer, {cluster.me})
     grants = transfers(cluster.grants, _networks(cluster), cluster.me, successor)
     if grants:
         await cluster.writer.commit(grants)
     asked: dict[HostId, list[Item]] = {}
     for item in [*before, *grants]:
-        for host in {*line(cluster.grants, item.id), _grant(item).owner} & {*alive}:
+        for host in {*line_of_succession(cluster.grants, item.id), _grant(item).owner} & {*alive}:
             asked.setdefault(host, []).append(item)
     silent = await grant_requests.held_by(asked, LEAVE_CONFIRM_S)
-    return Farewell(_show(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
+    return Farewell(_describe_grants(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
 async def _write_roots(tables: Tables, writer: RecordWriter, creators: Collection[HostId]) -> None:
@@ -188,7 +188,7 @@ async def _write_roots(tables: Tables, writer: RecordWriter, creators: Collectio
             await write_root(tables, writer, item.id)
 
 
-def _given_before(tables: Tables) -> list[Item]:
+def _earlier_transfers(tables: Tables) -> list[Item]:
     """Return the grants by which an earlier, interrupted `leave` gave away this host's address blocks.
 
     Peers may not have received these grants yet. They are recognised as this host's grants in networks where
@@ -219,7 +219,7 @@ async def forget(
     Its endpoints become void, its blocks go to its successors, and it can never rejoin with the same
     identity. Raises NotFound, BadRequest, Conflict, Unavailable (disk).
     """
-    member = named(tables, request.host)
+    member = find_member(tables, request.host)
     name = tables.host_name(member.id)
     if member.id == tables.me:
         raise Conflict("a host cannot forget itself", "meshctl leave")
@@ -241,10 +241,10 @@ async def forget(
     at_ms = clock.wall_ms()
     forgotten = Forgotten(member.facts.name, tables.bare_name(tables.me), at_ms)
     record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, tables.me), forgotten)
-    return member, await give_up(tables, writer, member, [record, member.item(Rank.LEFT)])
+    return member, await commit_removal(tables, writer, member, [record, member.item(Rank.LEFT)])
 
 
-async def give_up(
+async def commit_removal(
     tables: Tables, writer: RecordWriter, member: Member, records: Sequence[Item]
 ) -> list[Handed]:
     """Commit the records that forget or expel a host, and return the new owners of its address blocks.
@@ -266,14 +266,14 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     """
     book, forgotten = tables.grants, tables.forgotten
     due = transfers(book, _networks(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten))
-    return _show(tables, map(_grant, due)) + _taken_over(tables, giver)
+    return _describe_grants(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
-def awaited(tables: Tables, node: Node) -> list[str]:
+def awaited_members(tables: Tables, node: Node) -> list[str]:
     """Name the failed members that must return before any host may take over a forgotten host's addresses."""
     networks = _networks(tables)
     pending = any(tables.grants.owned(network, host) for host in tables.forgotten for network in networks)
-    return peer_waits.absent(tables, node) if pending else []
+    return peer_waits.failed_member_names(tables, node) if pending else []
 
 
 async def take_over(cluster: Cluster) -> None:
@@ -286,15 +286,15 @@ async def take_over(cluster: Cluster) -> None:
         await _write_roots(cluster, cluster.writer, cluster.forgotten)
         due = partial(takeover.due, cluster.node, cluster.grants)
         if due(_networks(cluster)):
-            if await peer_waits.unheard(cluster.node, cluster.gossip, cluster.clock):
-                alarm = _waiting(peer_waits.absent(cluster, cluster.node))
+            if await peer_waits.awaited_for_takeover(cluster.node, cluster.gossip, cluster.clock):
+                alarm = _takeover_alarm(peer_waits.failed_member_names(cluster, cluster.node))
             elif not cluster.alarms.allocation_stopped:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
                 await cluster.writer.commit(due(_networks(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
-def _waiting(hosts: Sequence[str]) -> Alarm | None:
+def _takeover_alarm(hosts: Sequence[str]) -> Alarm | None:
     if not hosts:
         return None
     return TAKEOVER_WAITS(
@@ -331,28 +331,28 @@ async def name_successors(
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
     """
-    book, hosts, gone = tables.grants, {*relied_on(tables)}, tables.gone()
+    book, hosts, gone = tables.grants, {*grant_recipients(tables)}, tables.gone()
 
     def due(network: bytes) -> Item | None:
-        return None if alarms.allocation_stopped else naming(book, network, tables.me, hosts, gone)
+        return None if alarms.allocation_stopped else appointment_grant(book, network, tables.me, hosts, gone)
 
     for network in _networks(tables):
         while (item := due(network)) is not None:
-            known = book.sound_ones(network)
+            known = book.uncontested_grants(network)
             if any(tables.store.get(Kind.GRANT, key) is None for key in known):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _lacking(tables, grant_requests, _grant(item).successors, known):
+            if silent := await _unconfirming_hosts(tables, grant_requests, _grant(item).successors, known):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
-            if due(network) == item and book.sound_ones(network) == known:
+            if due(network) == item and book.uncontested_grants(network) == known:
                 # Add the grant now, so that tasks that run during the commit see the new successors.
                 book.add(item)
                 await writer.commit([item])
             break
 
 
-async def _lacking(
+async def _unconfirming_hosts(
     tables: Tables, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
 ) -> set[HostId]:
     """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
@@ -371,7 +371,7 @@ def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
         for network in _networks(tables)
         for block in tables.grants.owned(network, tables.me)
     ]
-    return _show(tables, [grant for grant in mine if grant is not None and grant.donor == host])
+    return _describe_grants(tables, [grant for grant in mine if grant is not None and grant.donor == host])
 
 
 def _networks(tables: Tables) -> list[bytes]:
@@ -380,16 +380,16 @@ def _networks(tables: Tables) -> list[bytes]:
     Each network has two: its own id for address blocks, and a derived id for addresses that are owned singly
     (state/addresses/singles.py).
     """
-    return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
+    return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, pseudo_network_id(item.id))]
 
 
-def named(tables: Tables, host: str) -> Member:
+def find_member(tables: Tables, host: str) -> Member:
     """Find a member by name, id or id prefix. Raises NotFound, Conflict.
 
     A reinstalled host has the same name as its predecessor. If several hosts match, forgotten ones are
     ignored. Hosts that left are ignored too if a failed host matches.
     """
-    meant = hosts_meant(host, {member.id: member.facts.name for member in tables.members.values()})
+    meant = matching_hosts(host, {member.id: member.facts.name for member in tables.members.values()})
     named = [tables.members[each] for each in sorted(meant - tables.forgotten.keys() or meant)]
     if not named:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members lists them")
@@ -403,13 +403,13 @@ def named(tables: Tables, host: str) -> Member:
     return named[0]
 
 
-def _show(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
+def _describe_grants(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
     """Describe grants for the operator, as address ranges. Adjacent grants to the same host are merged.
 
     Grants of individually owned addresses (state/addresses/singles.py) are left out.
     """
     found: list[Grant] = []
-    singles = {singles_of(item.id) for item in tables.store.live(Kind.NETWORK)}
+    singles = {pseudo_network_id(item.id) for item in tables.store.live(Kind.NETWORK)}
     for grant in grants:
         if grant.network in singles:
             continue
@@ -418,10 +418,10 @@ def _show(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
             found[-1] = msgspec.structs.replace(last, size=last.size + grant.size)
         else:
             found.append(grant)
-    return [_handed(tables, grant) for grant in found]
+    return [_describe_grant(tables, grant) for grant in found]
 
 
-def _handed(tables: Tables, grant: Grant) -> Handed:
+def _describe_grant(tables: Tables, grant: Grant) -> Handed:
     network = tables.store.get(Kind.NETWORK, grant.network)
     name, block = text_id(grant.network), f"{grant.size} addresses"
     if network is not None and (facts := tables.networks.get(grant.network)) is not None:
@@ -441,7 +441,7 @@ def _grant(item: Item) -> Grant:
     return item.body
 
 
-def told(forgotten: Forgotten) -> str:
+def removal_message(forgotten: Forgotten) -> str:
     """Return the message that a forgotten or expelled host shows."""
     when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(forgotten.at_ms // 1000))
     how = "expelled" if forgotten.number else "forgotten"

@@ -40,7 +40,7 @@ async def measure(node: Node, gossip: Gossip, clock: Clock, host: HostId, *, res
         if not node.measuring(host):
             break
         await trio.sleep(MEASURED_EVERY_S)
-    return node.carries(host)
+    return node.known_path_mtu(host)
 
 
 async def narrowest(node: Node, gossip: Gossip, clock: Clock, asker: HostId) -> int:
@@ -60,7 +60,7 @@ class MtuWatch:
         self._elsewhere = 0
         self._ask_at = 0.0
 
-    def look(self, cluster: Cluster) -> None:
+    def check(self, cluster: Cluster) -> None:
         """Check the paths again, and publish an event for each new or resolved mismatch."""
         paths = {host: path.mtu for host, path in cluster.node.paths.items()}
         alive, name = cluster.alive(), cluster.host_name
@@ -89,7 +89,7 @@ class MtuWatch:
     async def _ask(self, cluster: Cluster, hosts: list[HostId]) -> None:
         told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)
         self._elsewhere = min(filter(None, told.values()), default=0)
-        self.look(cluster)
+        self.check(cluster)
 
     def lines(self) -> list[str]:
         """Return one line for each path whose MTU is too small, up to MTU_HOSTS_NAMED."""

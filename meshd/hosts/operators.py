@@ -16,7 +16,7 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.model import Forgotten, Item, text_first, text_id
 from meshd.node import expulsion
 from meshd.runtime.cluster import Cluster
-from meshd.wire.hostkeys import signed
+from meshd.wire.hostkeys import verify_signature
 
 DISAGREE = AlarmKind("operators", check="keys")
 
@@ -67,7 +67,7 @@ def operator(cluster: Cluster) -> Operator:
     return Operator(key, expelled, rolls, [each.hex() for each in cluster.former_operators])
 
 
-async def obey(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest) -> Operator:
+async def trust_new_key(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest) -> Operator:
     """Trust an operator's key from now on.
 
     Raises Conflict if another key is trusted and ``replace`` is not set, BadRequest for an invalid signature,
@@ -82,7 +82,7 @@ async def obey(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest
     again = [*_signed_again(cluster, key, request.signatures)]
     await trust(cluster, own_record, key, *map(bytes.fromhex, request.former))
     await cluster.writer.commit(again)
-    look(cluster)
+    update_alarm(cluster)
     return operator(cluster)
 
 
@@ -100,7 +100,7 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
         if id_ not in by_id:
             raise BadRequest(f"signatures: {id_[:64]!r} was not expelled; nothing was changed")
         item, text = by_id[id_]
-        if not signed(key, bytes.fromhex(signature), text):
+        if not verify_signature(key, bytes.fromhex(signature), text):
             raise BadRequest(f"signatures: the signature for {id_} is not valid; nothing was changed")
         yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.clock.wall_ms())
 
@@ -113,7 +113,7 @@ async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if not cluster.operator and len(heard) == 1:
         await trust(cluster, own_record, heard.pop())
-    look(cluster)
+    update_alarm(cluster)
 
 
 async def drop_former(cluster: Cluster, own_record: OwnRecord) -> None:
@@ -124,7 +124,7 @@ async def drop_former(cluster: Cluster, own_record: OwnRecord) -> None:
         await own_record.trust(cluster.operator, needed)
 
 
-def look(cluster: Cluster) -> None:
+def update_alarm(cluster: Cluster) -> None:
     """Raise or clear the alarm that live hosts trust different operator keys."""
     others: dict[bytes, list[str]] = {}
     for host in cluster.alive():

@@ -57,7 +57,7 @@ class OwnRecord:
         )
         await cluster.writer.commit([Item(Kind.HOST, cluster.me, version, self.facts)])
 
-    async def uphold(self) -> None:
+    async def republish_if_stale(self) -> None:
         """Republish this host's record if peers have a different one, as after a disk error or state loss.
 
         This is skipped while another daemon runs with this host's identity, because the two daemons would

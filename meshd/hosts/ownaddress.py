@@ -25,11 +25,11 @@ from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.namespace import Namespace
 from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, text_ip
-from meshd.plan.host.ownaddress import AddressCriteria, beside
+from meshd.plan.host.ownaddress import AddressCriteria, peer_on_other_subnet
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import bind, keep_junk_out
 from meshd.state.internet import HOST_ADDRESSES_MAX, is_public
-from meshd.state.networks.pools import in_brief, ula48
+from meshd.state.networks.pools import summarise_routes, ula48
 from meshd.state.store import Store
 from meshd.swim.members import State
 
@@ -46,7 +46,9 @@ TWO_NETWORKS = AlarmKind("two-networks", check="address")
 CARD_WAIT_S = 60.0
 
 
-def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
+def address_criteria(
+    store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]
+) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
     The host's previous address is normally preferred, because peers know it. If seeds are configured, it is
@@ -67,7 +69,7 @@ def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Addres
         bind=bind_to,
         family=families.pop() if len(families) == 1 else 0,
         before=before,
-        card="" if facts is None else facts.card,
+        nic="" if facts is None else facts.nic,
         seeds=greeted,
         peers=tuple(members.values()),
     )
@@ -93,15 +95,15 @@ def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, 
     try:
         return kernel.underlay(want, mark)
     except ConfigError as error:
-        was_there = want.bind in (None, want.card) or want.address == want.before
+        was_there = want.bind in (None, want.nic) or want.address == want.before
         # The setting [gossip] bind may be an alternative name (altname) of the previous NIC.
         if want.bind and not was_there:
-            was_there = kernel.bridging.card(want.bind).name == want.card
+            was_there = kernel.bridging.nic(want.bind).name == want.nic
         if facts is None or not want.before or not was_there:
             raise
         address = Address.unpack(want.before, 0).host
         log.warning("this host's address is not available yet", address=address, error=error.what)
-        return Underlay(address, facts.card, facts.underlay_mtu, facts.routes, up=False)
+        return Underlay(address, facts.nic, facts.underlay_mtu, facts.routes, up=False)
 
 
 def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
@@ -116,9 +118,9 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
         vtep=vtep,
         vxlan_port=cluster.settings.vxlan.port,
         underlay_mtu=underlay.mtu,
-        routes=in_brief(underlay.routes, drawn_from, HOST_ROUTES_MAX),
-        card=underlay.device,
-        hardware=offload.address(underlay.cards),
+        routes=summarise_routes(underlay.routes, drawn_from, HOST_ROUTES_MAX),
+        nic=underlay.device,
+        hardware=offload.address(underlay.nics),
         tunnel=cluster.tunnel_key,
         tunnel_port=cluster.settings.wireguard.port,
         addresses=tuple(public)[:HOST_ADDRESSES_MAX],
@@ -167,17 +169,17 @@ class OwnAddress:
         cluster = self._cluster
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         try:
-            underlay = await in_kernel_thread(cluster.kernel.underlay, self._wanted(), cluster.mark)
+            underlay = await in_kernel_thread(cluster.kernel.underlay, self._criteria(), cluster.mark)
             self._lost_at = None
             if underlay.address != self._bound.host:
                 self._rebind(Address(underlay.address, self._bound.port))
-            self._tell(published(cluster.settings, self._bound))
+            self._announce(published(cluster.settings, self._bound))
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
             await self._own_record.publish(facts)
             cluster.gossip.underlay(underlay.mtu)
-            self._offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
+            self._offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.nics)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
             cluster.alarms.report(ALARM(f"cannot tell whether peers can reach this host: {error.what}"))
@@ -190,7 +192,7 @@ class OwnAddress:
                 self._lost_at = trio.current_time()
             cluster.alarms.report(ALARM(f"peers cannot reach this host: {error.what}", error.hint))
             return
-        cluster.alarms.update(TWO_NETWORKS, self._two_networks(underlay))
+        cluster.alarms.update(TWO_NETWORKS, self._second_subnet_alarm(underlay))
         if underlay.up:
             cluster.alarms.clear(ALARM)
         else:
@@ -198,7 +200,7 @@ class OwnAddress:
             set_up = shell.command("ip", "link", "set", underlay.device, "up")
             cluster.alarms.report(ALARM(summary, "check the cable, or run", remedy=set_up))
 
-    def _two_networks(self, underlay: Underlay) -> Alarm | None:
+    def _second_subnet_alarm(self, underlay: Underlay) -> Alarm | None:
         """Return an alarm if a peer is on the subnet of a second local address, which gossip does not use.
 
         meshd does not switch to the second address by itself, because peers know this host by the current
@@ -212,19 +214,19 @@ class OwnAddress:
             for member in cluster.members.values()
             if member.state == State.ALIVE and member.id != cluster.me
         }
-        found = beside(self._bound.packed, underlay.held, alive)
+        found = peer_on_other_subnet(self._bound.packed, underlay.held, alive)
         if found is None:
             return None
         peer, here = found
         return TWO_NETWORKS(
-            f"{alive[peer]} is at {text_ip(peer)}, on the network of {here.card}, "
+            f"{alive[peer]} is at {text_ip(peer)}, on the network of {here.nic}, "
             f"but this host is at {underlay.address} ({underlay.device}): "
             "overlay traffic between them uses both networks",
-            f"set [gossip] bind to {here.card}, or to {underlay.device} if this is intended, then",
+            f"set [gossip] bind to {here.nic}, or to {underlay.device} if this is intended, then",
             remedy="systemctl restart meshd",
         )
 
-    def _wanted(self) -> AddressCriteria:
+    def _criteria(self) -> AddressCriteria:
         """Return the current criteria for choosing the underlay address.
 
         The address family is fixed until a restart, because a VXLAN device supports only one. Otherwise,
@@ -232,7 +234,9 @@ class OwnAddress:
         peers could not reach it.
         """
         cluster = self._cluster
-        want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, self._seeds.addresses)
+        want = address_criteria(
+            cluster.store, cluster.me, cluster.settings.gossip.bind, self._seeds.addresses
+        )
         lost_for = 0.0 if self._lost_at is None else trio.current_time() - self._lost_at
         return msgspec.structs.replace(
             want,
@@ -257,7 +261,7 @@ class OwnAddress:
         self._bound = address
         cluster.own_vtep(address.packed)
 
-    def _tell(self, address: Address) -> None:
+    def _announce(self, address: Address) -> None:
         """Announce this host's address to the peers, if it has changed."""
         if address == self._told:
             return

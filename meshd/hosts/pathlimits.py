@@ -8,7 +8,7 @@ from contextlib import suppress
 from meshd.config import MTU_MIN_V6
 from meshd.errors import KernelError
 from meshd.kernel import interfaces
-from meshd.kernel.firewall.nflog import Logged
+from meshd.kernel.firewall.nflog import LoggedPacket
 from meshd.model import Address, EndpointId, HostId, NetworkId
 from meshd.monitor import frames
 from meshd.plan import clamp, names
@@ -91,13 +91,13 @@ class PathLimits:
                 found[route] = min(mtu, found.get(route, mtu))
         return found
 
-    def refuse(self, oversized: Iterable[Logged]) -> None:
+    def refuse(self, oversized: Iterable[LoggedPacket]) -> None:
         """Tell the senders of these packets the path's MTU. If that fails, their next packet retries."""
         cluster = self._cluster
         with suppress(KernelError, OSError):
             devices = interfaces.names()
             for each in oversized:
-                behind = self._targets.get((devices.get(each.goes_to, ""), each.link_header[:6]))
+                behind = self._targets.get((devices.get(each.out_ifindex, ""), each.link_header[:6]))
                 if behind and (network := cluster.networks.get(behind[1])) and cluster.me in cluster.hosts:
                     limit, over_ipv4 = self.limits[behind], len(cluster.hosts[cluster.me].vtep) == 4
                     here = "127.0.0.1" if over_ipv4 and not limit.encrypted else "::1"

@@ -57,7 +57,7 @@ class Paths(msgspec.Struct, frozen=True):
 QUERY = Query("paths", NoneType, dict[str, Measured])
 
 
-async def measured(tables: Tables, node: Node, prober: Prober, _: None) -> dict[str, Measured]:
+async def own_measurements(tables: Tables, node: Node, prober: Prober, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found, outages = {}, prober.outages()
     for host in tables.alive():
@@ -70,7 +70,7 @@ async def measured(tables: Tables, node: Node, prober: Prober, _: None) -> dict[
     return found
 
 
-async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
+async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     """Collect the measurements of the paths between every two of ``hosts``."""
     told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]

@@ -16,7 +16,7 @@ TCP_FAILURES = 3  # consecutive failed connections that raise the alarm
 TCP_RETRIES = 8  # the most peers to retry in one housekeeping round
 
 
-def namesakes(members: Iterable[Member]) -> Alarm | None:
+def duplicate_names_alarm(members: Iterable[Member]) -> Alarm | None:
     """Return an alarm about live hosts that share a name.
 
     Suspect hosts, and hosts with the same address, are ignored because they may just have been reinstalled.
@@ -70,7 +70,7 @@ class NoPeersWatch:
     def __init__(self) -> None:
         self._since: float | None = None
 
-    def look(self, cluster: Cluster) -> Alarm | None:
+    def check(self, cluster: Cluster) -> Alarm | None:
         """Return an alarm if this host knows peers, but none of them has been alive for SOLITUDE_TOLD_S."""
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]

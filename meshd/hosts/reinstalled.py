@@ -52,7 +52,7 @@ def same_machine(tables: Tables, before: Member, now: Member) -> bool:
     return (was.name, was.hardware) == (am.name, am.hardware)
 
 
-async def succeed(cluster: Cluster) -> None:
+async def forget_former_identities(cluster: Cluster) -> None:
     """Forget this machine's identities from before a reinstall. Raises MeshdError.
 
     Call periodically while this host is in sync with its peers.
@@ -76,7 +76,7 @@ async def succeed(cluster: Cluster) -> None:
         )
 
 
-def unsettled(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm | None:
+def replaced_hosts_alarm(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm | None:
     """Return an alarm about failed hosts whose address a different machine may have taken.
 
     An operator must confirm that they are off before they can be forgotten.

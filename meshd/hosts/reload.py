@@ -80,7 +80,7 @@ def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
                 yield Changed(f"{table}.{key}", before[table][key], after[table][key])
 
 
-def using(running: Settings, changes: list[Changed]) -> Settings:
+def with_changes(running: Settings, changes: list[Changed]) -> Settings:
     """Return a copy of the settings ``running``, with ``changes`` applied."""
     built = msgspec.to_builtins(running)
     for change in changes:
@@ -108,13 +108,13 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
-    settings = using(cluster.settings, changed)
+    settings = with_changes(cluster.settings, changed)
     logging.configure(settings.log)
     seeds.use(resolved)
     cluster.node.use_seeds(seeds.addresses)
     if token is not None:
-        cluster.node.ring_talk.offer(*token, cluster.clock.now())
-        admission_checks.look(cluster)
+        cluster.node.key_exchange.rejoin_with_token(*token, cluster.clock.now())
+        admission_checks.update_alarm(cluster)
     cluster.node.measure_paths(cluster.clock.now())  # the operator may have changed the underlay's MTU too
     cluster.gossip.pump()
     cluster.use(settings)
@@ -134,14 +134,14 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
 
 def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
     """Read the settings, the seeds, and the keyring file if it exists. Raises ConfigError."""
-    wanted = config.parse(files.read_operators(source), str(source))
+    wanted = config.parse(files.read_config_text(source), str(source))
     return wanted, parse_all(wanted.gossip.seeds), _read_keyring(Path(wanted.gossip.keyring))
 
 
 def _read_keyring(path: Path) -> keys.Keyring | None:
     if not os.access(path, os.F_OK):  # the keyring file is optional after the first start
         return None
-    return keys.parse_keyring(files.read_operators(path), str(path))
+    return keys.parse_keyring(files.read_config_text(path), str(path))
 
 
 def _keyring_notes(settings: Settings, node: Node, path: str, named: keys.Keyring) -> list[str]:

@@ -49,7 +49,7 @@ class RingFile:
         self._kept = ring
         self._lock = trio.Lock()
 
-    async def keep(self, cluster: Cluster) -> None:
+    async def save(self, cluster: Cluster) -> None:
         """Save the keyring to disk if it has changed. Raises Unavailable."""
         async with self._lock:
             ring = cluster.node.sealer.keyring
@@ -64,11 +64,11 @@ class RingFile:
             self._kept = ring
 
     def _write(self, copy: BootCopy, text: str) -> None:
-        copy.keep_ring(text)  # write the copy in run_dir first, because the write to state_dir may fail
+        copy.save_keyring(text)  # write the copy in run_dir first, because the write to state_dir may fail
         files.write(self._path, text)
 
 
-def listed(tables: Tables, node: Node) -> list[ListedKey]:
+def list_keys(tables: Tables, node: Node) -> list[ListedKey]:
     """List the ring keys of this host."""
     ring, sealer = node.sealer.keyring, node.sealer
     alive = [host for host in tables.alive() if host != tables.me]
@@ -85,14 +85,14 @@ async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) 
     if not request.leave_out:
         check_all_follow(cluster)
     await change(cluster, ring_file)
-    return listed(cluster, cluster.node)
+    return list_keys(cluster, cluster.node)
 
 
 async def change(cluster: Cluster, ring_file: RingFile) -> None:
     """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
     record = cluster.node.rotate(cluster.clock.now(), cluster.clock.wall_ms())
     cluster.gossip.pump()
-    await ring_file.keep(cluster)
+    await ring_file.save(cluster)
     await cluster.writer.commit([record])
 
 
@@ -135,7 +135,9 @@ def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None
             "upgrade meshd there, or continue without those hosts: --leave-out",
         )
     expelled = without or cluster.node.authority.expelled
-    if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {*without}))):
+    if expelled and (
+        distrusting := sorted(map(cluster.host_name, _hosts_with_other_operator(cluster) - {*without}))
+    ):
         raise Conflict(
             f"{text_first(distrusting, NAMED_MAX)}: a different operator key is trusted there, "
             "so a new ring key would be rejected; nothing was changed",
@@ -144,7 +146,7 @@ def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None
         )
 
 
-def _distrusting(cluster: Cluster) -> set[HostId]:
+def _hosts_with_other_operator(cluster: Cluster) -> set[HostId]:
     """Return the live hosts that trust a different operator's key than this host."""
     hosts = {host: cluster.hosts.get(host) for host in cluster.alive()}
     return {host for host, facts in hosts.items() if facts and facts.operator != cluster.operator}

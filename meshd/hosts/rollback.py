@@ -35,14 +35,14 @@ class Clocks:
         return step if abs(step) >= STEP_S else 0.0
 
 
-class Watch:
+class ClockJumpWatch:
     """Starts a new session, and so new encryption keys, after the wall clock has jumped."""
 
     def __init__(self, cluster: Cluster, clocks: Clocks) -> None:
         self._cluster, self._clocks = cluster, clocks
         self._rests_until = -math.inf
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Start a new session if the wall clock has jumped. Call every second, before a probe is encrypted.
 
         After a new session, checks pause for REST_S. A jump during that pause is detected when it ends.

@@ -80,7 +80,9 @@ async def _list_members(tables: Tables, node: Node, clock: Clock, call: Call) ->
 async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
     member, blocks = await leave.forget(cluster, cluster.writer, cluster.clock, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(cluster, cluster.node))
+    return ForgottenShape(
+        text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster, cluster.node)
+    )
 
 
 async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
@@ -97,7 +99,7 @@ async def _expel_host(
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = leave.awaited(cluster, cluster.node)
+    waiting = leave.awaited_members(cluster, cluster.node)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
@@ -110,12 +112,12 @@ async def _trust_operator(
     cluster: Cluster, own_record: OwnRecord, call: Call, body: operators.OperatorRequest
 ) -> operators.Operator:
     """Set the operator's public key that this host trusts."""
-    return await operators.obey(cluster, own_record, body)
+    return await operators.trust_new_key(cluster, own_record, body)
 
 
 async def _list_keys(tables: Tables, node: Node, call: Call) -> list[ringkeys.ListedKey]:
     """List the ids and states of the ring keys that this host holds."""
-    return ringkeys.listed(tables, node)
+    return ringkeys.list_keys(tables, node)
 
 
 async def _rotate_key(
@@ -139,7 +141,7 @@ async def _create_token(
 
 async def _list_tokens(cluster: Cluster, call: Call) -> invitations.Tokens:
     """List the join tokens, without their secrets."""
-    return await invitations.listed(cluster)
+    return await invitations.list_all(cluster)
 
 
 async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken:

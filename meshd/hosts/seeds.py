@@ -82,7 +82,7 @@ class Seeds:
         found = dict.fromkeys(address for each in self._found.values() for address in each)
         return [address for address in found if self.family in (0, _family(address))]
 
-    def elsewhere(self, own: Address) -> list[str]:
+    def other_than(self, own: Address) -> list[str]:
         """List the seeds that have an address other than ``own``, which is this host's address."""
         return [
             str(found[0]) if seed.family else f"{seed.host} ({', '.join(each.host for each in found)})"
@@ -90,7 +90,7 @@ class Seeds:
             if any(address.host != own.host for address in found)
         ]
 
-    async def look(self, at_most_s: float = LOOKUP_S) -> None:
+    async def resolve(self, at_most_s: float = LOOKUP_S) -> None:
         """Resolve the seeds' DNS names concurrently. A seed whose lookup fails keeps its old addresses."""
         deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
 
@@ -133,13 +133,13 @@ class Seeds:
             remedy="meshctl reload",
         )
 
-    def _tell(self, cluster: Cluster) -> None:
+    def _update_alarms(self, cluster: Cluster) -> None:
         """Raise or clear the alarms about seeds that do not resolve or do not answer.
 
         Once this host has met a peer, silent seeds raise no alarm: peers.py reports lost contact instead.
         """
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
-        away = [] if met else self.elsewhere(own)
+        away = [] if met else self.other_than(own)
         if not away:
             self._alone_since = None
         elif self._alone_since is None:
@@ -158,9 +158,9 @@ class Seeds:
         """Keep resolving the seeds' DNS names, and pass the addresses to ``tell`` after each round."""
         while True:
             self._wake = trio.Event()
-            await self.look()
+            await self.resolve()
             tell(self.addresses)
-            self._tell(cluster)
+            self._update_alarms(cluster)
             looked = trio.current_time()
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
                 with trio.move_on_after(AGAIN_S):

@@ -108,7 +108,7 @@ def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[Ho
         gone=found.id in tables.forgotten
         or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
         expelled=found.id in node.authority.expelled,
-        admitted=found.id not in tables.store.shut_out,
+        admitted=found.id not in tables.store.excluded_hosts,
         draining=(facts := tables.hosts.get(found.id)) is not None and facts.draining,
     )
 

@@ -33,9 +33,9 @@ def decode(body: bytes, form: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=form)
     except msgspec.ValidationError as error:
-        raise _refusal(*_explain(str(error), form)) from None
+        raise _field_error(*_split_message(str(error), form)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError) as error:
-        raise BadRequest(f"body: not JSON: {error}{_there(body, str(error))}") from None
+        raise BadRequest(f"body: not JSON: {error}{_quote_position(body, str(error))}") from None
 
 
 def convert(value: object, form: type[T], where: str) -> T:
@@ -48,10 +48,10 @@ def convert(value: object, form: type[T], where: str) -> T:
     except msgspec.ValidationError as error:
         what, _, at = str(error).partition(" - at `$")
         field = f"{where}{at.rstrip('`')}".replace("[...]", "").removeprefix(".")
-        raise _refusal(field, what) from None
+        raise _field_error(field, what) from None
 
 
-def _refusal(field: str, what: str) -> BadRequest:
+def _field_error(field: str, what: str) -> BadRequest:
     """Build the error for an invalid field. If the value is too long, the error states the limit."""
     if long := re.fullmatch(r"Expected `(\w+)` of length <= (\d+)", what):
         unit, hint = ("characters", "shorten it") if long[1] == "str" else ("entries", "give fewer")
@@ -59,7 +59,7 @@ def _refusal(field: str, what: str) -> BadRequest:
     return BadRequest(f"{field}: {what[:1].lower()}{what[1:]}")
 
 
-def _there(body: bytes, message: str) -> str:
+def _quote_position(body: bytes, message: str) -> str:
     """Quote the body at the offset in msgspec's message "... (byte 12)"."""
     place = re.search(r"\(byte (\d+)\)", message)
     there = body[int(place[1]) :][:SHOWN_BYTES].decode(errors="replace") if place else ""
@@ -84,7 +84,7 @@ def depth(body: bytes, enough: int) -> int:
     return deepest
 
 
-def _explain(message: str, form: Any) -> tuple[str, str]:
+def _split_message(message: str, form: Any) -> tuple[str, str]:
     """Split msgspec's "Expected `int` - at `$.mtu`" into the field and the problem.
 
     If the message quotes a regular expression, the field's description from the type ``form`` is returned as

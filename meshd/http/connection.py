@@ -90,11 +90,11 @@ class Connection:
         replaced by a "busy" error. Responses to other methods are never replaced, because a client that has
         changed something must learn the result.
         """
-        response = await self._handled(request)
+        response = await self._run_handler(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
             await self._answer(answer)
 
-    async def _handled(self, request: Request) -> Response:
+    async def _run_handler(self, request: Request) -> Response:
         """Run the handler, and turn any exception into an error response."""
         try:
             return await self.server.handle(request)
@@ -112,7 +112,7 @@ class Connection:
 
         Raises MeshdError or h11.RemoteProtocolError if the request must be rejected.
         """
-        head = await self._head()
+        head = await self._read_head()
         if head is None:
             return None
         if not self.server.admits(self.peer):
@@ -127,7 +127,7 @@ class Connection:
         body = await self._body(head, self.server.larger_body(self.peer, path) or self.server.body_max_bytes)
         return Request(self.peer, head.method.decode("ascii"), path, query, body)
 
-    async def _head(self) -> h11.Request | None:
+    async def _read_head(self) -> h11.Request | None:
         """Wait for a request to begin, then read its request line and headers within API_HEADER_S."""
         self.bodiless = False
         if not self.http.trailing_data[0]:
@@ -199,7 +199,7 @@ class Connection:
     async def _stream(self, chunks: AsyncGenerator[bytes, None]) -> None:
         """Send chunks until they end, the client disconnects or the server stops."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._until_gone, nursery.cancel_scope)
+            nursery.start_soon(self._cancel_on_hangup, nursery.cancel_scope)
             while True:
                 with self.server.waiting(float("inf")) as scope:
                     chunk = await anext(chunks, None)
@@ -209,7 +209,7 @@ class Connection:
             await self._send(h11.EndOfMessage())
             nursery.cancel_scope.cancel()
 
-    async def _until_gone(self, scope: trio.CancelScope) -> None:
+    async def _cancel_on_hangup(self, scope: trio.CancelScope) -> None:
         """Cancel ``scope`` when the client hangs up.
 
         A client that has only shut down its sending side is still reading, and the kernel reports no POLLHUP

@@ -39,13 +39,13 @@ class Listeners(NamedTuple):
                 remove(self.path, sock)
 
 
-def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Listeners:
+def open_listeners(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Listeners:
     """Return the listening sockets that systemd ``passed``. If there are none, create a socket at ``path``.
 
     For passed sockets, the unit determines the path, mode and owner.
     """
     if not passed:
-        _make(Path(path).parent)
+        _make_run_dir(Path(path).parent)
         return Listeners(path, [listen(path, mode, group)], kept=False)
     for place in sorted({str(sock.getsockname()) for sock in passed} - {path}):
         log.warning("systemd's socket path differs from the configured path", unit=place, configured=path)
@@ -85,7 +85,7 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
     return sock
 
 
-def _make(run_dir: Path) -> None:
+def _make_run_dir(run_dir: Path) -> None:
     try:
         run_dir.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
@@ -97,7 +97,7 @@ def remove(path: str, sock: socket.socket) -> None:
     """Close a listening socket and unlink its path, unless another process now listens there."""
     sock.close()
     with suppress(FileNotFoundError):
-        if stat.S_ISSOCK(Path(path).lstat().st_mode) and not _answers(path):
+        if stat.S_ISSOCK(Path(path).lstat().st_mode) and not _has_listener(path):
             Path(path).unlink()
 
 
@@ -111,14 +111,14 @@ def _check_free(path: str) -> None:
         raise Unavailable(f"cannot listen at {path}: {error.strerror}") from None
     if not stat.S_ISSOCK(mode):
         raise Conflict(f"{path} exists and is not a socket; it was left unchanged", "move it away")
-    if _answers(path):
+    if _has_listener(path):
         raise Conflict(
             f"another process is listening at {path}; the socket was left unchanged",
             "is meshd running already?",
         )
 
 
-def _answers(path: str) -> bool:
+def _has_listener(path: str) -> bool:
     """Return whether a process listens at ``path``. A full backlog (EAGAIN) counts as listening."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         return probe.connect_ex(path) not in (errno.ECONNREFUSED, errno.ENOENT)

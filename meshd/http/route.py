@@ -24,7 +24,7 @@ from meshd.http.body import decode
 from meshd.http.exchange import JSON, Request, Response
 from meshd.model import HostId
 from meshd.runtime.tables import Tables
-from meshd.state.lookup import hosts_meant
+from meshd.state.lookup import matching_hosts
 
 T = TypeVar("T")
 
@@ -58,12 +58,12 @@ class Call(NamedTuple):
 def hosts_named(tables: Tables, name_or_id: str) -> set[HostId]:
     """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
     known = {*tables.members, *tables.endpoints.hosts()}
-    if meant := hosts_meant(name_or_id, {host: tables.bare_name(host) for host in known}):
+    if meant := matching_hosts(name_or_id, {host: tables.bare_name(host) for host in known}):
         return meant
     raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
 
 
-class Made(NamedTuple, Generic[T]):
+class CreateResult(NamedTuple, Generic[T]):
     """The result of a request that creates something unless it already exists."""
 
     value: T
@@ -127,7 +127,7 @@ class Route(NamedTuple):
             result = await self.handler(*self.dependencies(feature), call)
         else:
             result = await self.handler(*self.dependencies(feature), call, decode(call.request.body, body))
-        if isinstance(result, Made):
+        if isinstance(result, CreateResult):
             return json_response(result.value, 201 if result.new else 200)
         return result if isinstance(result, Response) else json_response(result)
 
@@ -160,7 +160,7 @@ def _contract(handler: Callable[..., Any]) -> Contract:
     result = hints["return"]
     if typing.get_origin(result) is typing.Annotated:
         answer = result.__metadata__[0]
-    elif typing.get_origin(result) is Made:
+    elif typing.get_origin(result) is CreateResult:
         answer = Content(typing.get_args(result)[0], statuses=(200, 201))
     else:
         answer = Content(result)

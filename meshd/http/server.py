@@ -21,7 +21,7 @@ from meshd.http.credentials import Peer, credentials
 from meshd.http.errors import error_response
 from meshd.http.exchange import Handler, Response
 from meshd.http.listen import Listeners
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 
 API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
 
@@ -36,7 +36,7 @@ ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
 IDLE_S = 30.0  # a connection is closed after being idle for this long
 
 
-def _canned(response: Response) -> bytes:
+def _raw_response(response: Response) -> bytes:
     """Serialise a complete response without h11, for connections that are turned away."""
     body, form = response.body, response.content_type
     head = (
@@ -75,29 +75,29 @@ class Server:
         *,
         peer_of: Callable[[socket.socket], Peer] = credentials,
         log: Any = None,
-        loop: Loop | None = None,
+        loop: Heartbeat | None = None,
         refuse: Callable[[MeshdError], Response] = error_response,
         body_max_bytes: int = config.API_BODY_MAX_BYTES,
         larger_body: Callable[[Peer, str], int] = lambda _peer, _path: 0,
         connections: int = CONNECTIONS,
     ) -> None:
         self.handle = handle
-        self._loop = loop or Loop()
+        self._loop = loop or Heartbeat()
         self.admits = admits
         self.log = log if log is not None else structlog.get_logger("meshd.api")
         self.refuse = refuse
-        self._busy = _canned(refuse(_BUSY))
+        self._busy = _raw_response(refuse(_BUSY))
         self.body_max_bytes = body_max_bytes
         self.larger_body = larger_body
         self.stopping = False
         self._connections = connections
         self._peer_of = peer_of
-        self._taken: Counter[int] = Counter()  # the number of open connections of each uid
+        self._connections_by_uid: Counter[int] = Counter()  # the number of open connections of each uid
         # The bodies of the large responses that are being sent, one per client.
         self._sending: dict[object, bytes] = {}
         self._waiting: set[trio.CancelScope] = set()
         # Idle connections, oldest first: cancel scope -> (client's uid, time at which it became idle).
-        self._silent: dict[trio.CancelScope, tuple[int, float]] = {}
+        self._idle: dict[trio.CancelScope, tuple[int, float]] = {}
 
     async def serve(
         self,
@@ -153,11 +153,11 @@ class Server:
     def silent(self, peer: Peer) -> Iterator[trio.CancelScope]:
         """Time out an idle connection after IDLE_S, or earlier if another client needs its slot."""
         with self.waiting(IDLE_S) as scope:
-            self._silent[scope] = (peer.uid, trio.current_time())
+            self._idle[scope] = (peer.uid, trio.current_time())
             try:
                 yield scope
             finally:
-                self._silent.pop(scope, None)
+                self._idle.pop(scope, None)
 
     async def _accept(self, listener: socket.socket, clients: trio.Nursery) -> None:
         """Accept connections. This loop never reads from a client, so a silent one cannot block the others.
@@ -165,7 +165,7 @@ class Server:
         Calico's Typha had that flaw (CVE-2023-41378).
         """
         while not self.stopping:
-            self._loop.goes_round()
+            self._loop.beat()
             with self.waiting(self._loop.every_s) as scope:
                 await trio.lowlevel.wait_readable(listener)
             if scope.cancelled_caught:  # the server is stopping, or the wait for a connection timed out
@@ -186,38 +186,38 @@ class Server:
             except OSError:
                 sock.close()
                 continue
-            if self._take(peer.uid):
+            if self._claim_slot(peer.uid):
                 clients.start_soon(self._client, sock, peer)
             else:
-                _turn_away(sock, self._busy)
+                _reject(sock, self._busy)
                 self.log.warning(
                     "audit", uid=peer.uid, pid=peer.pid, verb="connect", object="", result="busy", ms=0
                 )
 
-    def _take(self, uid: int) -> bool:
+    def _claim_slot(self, uid: int) -> bool:
         """Claim a connection slot for a user, or return False if none is free. Root has no per-user limit."""
-        total = self._taken.total()
+        total = self._connections_by_uid.total()
         free = total < self._connections
         if uid != 0:
-            free &= total - self._taken[0] < self._connections - CONNECTIONS_FOR_ROOT
-            free &= self._taken[uid] < CONNECTIONS_PER_UID
-        taken = free or self._shed(uid)
+            free &= total - self._connections_by_uid[0] < self._connections - CONNECTIONS_FOR_ROOT
+            free &= self._connections_by_uid[uid] < CONNECTIONS_PER_UID
+        taken = free or self._close_longest_idle(uid)
         if taken:
-            self._taken[uid] += 1
+            self._connections_by_uid[uid] += 1
         return taken
 
-    def _shed(self, uid: int) -> bool:
+    def _close_longest_idle(self, uid: int) -> bool:
         """Free a slot by closing the longest-idle connection. Return False if none can be closed.
 
         Root may displace any user's connection, and other users only their own. A connection that has only
         just become idle is kept, since its request may be about to arrive.
         """
         since_at_most = trio.current_time() - config.API_HEADER_S
-        for scope, (owner, since) in self._silent.items():
+        for scope, (owner, since) in self._idle.items():
             if since > since_at_most:
                 break
             if uid in (0, owner):
-                del self._silent[scope]
+                del self._idle[scope]
                 scope.cancel()
                 return True
         return False
@@ -237,11 +237,13 @@ class Server:
         except* Exception as group:
             self.log.error("api connection failed", uid=peer.uid, pid=peer.pid, exc_info=group)
         finally:
-            self._taken -= Counter((peer.uid,))  # subtraction drops uids whose count reaches zero
+            self._connections_by_uid -= Counter(
+                (peer.uid,)
+            )  # subtraction drops uids whose count reaches zero
             await trio.aclose_forcefully(stream)
 
 
-def _turn_away(sock: socket.socket, answer: bytes) -> None:
+def _reject(sock: socket.socket, answer: bytes) -> None:
     with sock, suppress(OSError):
         sock.send(answer)
 

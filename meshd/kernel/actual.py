@@ -76,7 +76,7 @@ def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices)
     return found.ours.links
 
 
-def _foreign(found: Dump, kind: str, what: str, why: str = "was not created by meshd") -> None:
+def _add_foreign(found: Dump, kind: str, what: str, why: str = "was not created by meshd") -> None:
     found.foreign.append(Finding(kind, what, why))
 
 
@@ -108,18 +108,18 @@ def _links(
             ours[seen.ifindex] = seen
             found.ours.links[seen.name] = value
     for seen in everything:
-        if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.marked(seen)):
+        if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.is_marked(seen)):
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
             continue  # the container end of one of our veth pairs, not yet moved into its namespace
         if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
             continue  # managed by kernel/wireguard
         unmarked = "is named like a meshd device but lacks meshd's mark"
-        why = f"carries the mark {seen.alias}" if linkdump.marked(seen) else unmarked
-        _foreign(found, "link", seen.name, why)
+        why = f"carries the mark {seen.alias}" if linkdump.is_marked(seen) else unmarked
+        _add_foreign(found, "link", seen.name, why)
     # Search the containers last. A device that moves from the host into a container during this dump is then
     # seen in at least one of the two places.
-    for seen in container_devices.look():
+    for seen in container_devices.search():
         if value := linkdump.to_container_device(seen, mark):
             found.ours.links[value.name] = value
     return ours
@@ -136,7 +136,7 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Du
         if has_ours and (not told or address.protocol == ROUTE_PROTOCOL):
             found.ours.addrs[Addr(device.name, address.ip, address.prefix)] = None
         else:
-            _foreign(found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}")
+            _add_foreign(found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}")
 
 
 def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
@@ -164,7 +164,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
                 ours = Route(name, route.ip, route.source, prefix, table, locked=route.locked)
                 found.ours.routes[ours] = None
             elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip the kernel's own route to the subnet
-                _foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
+                _add_foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 
 
 def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
@@ -189,15 +189,15 @@ def _fdb(
             # ``key.to``). To notice such a duplicate, keep every flood entry in ``fdb``, even an expected
             # one.
             expected = None if key.to else expected_on.get(key.dev)
-            if expected is None or not _cross_off(expected.fdb, key, target):
+            if expected is None or not _pop_if_expected(expected.fdb, key, target):
                 fdb[key] = target
         elif target is not None:
-            _foreign(found, "fdb", _fdb_text(key, row), "is a second destination for the same MAC")
+            _add_foreign(found, "fdb", _fdb_text(key, row), "is a second destination for the same MAC")
         elif not _fdb_is_the_kernels(row, own_macs):
-            _foreign(found, "fdb", _fdb_text(key, row))
+            _add_foreign(found, "fdb", _fdb_text(key, row))
 
 
-def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
+def _pop_if_expected(expected: dict[K, V], key: K, value: V) -> bool:
     if expected.get(key) != value:
         return False
     del expected[key]
@@ -229,8 +229,8 @@ def _neighbours(
                 mac = rows.neigh_mac(row) if device.kind == "bridge" else None
                 if mac is not None:
                     key, expected = NeighKey(device.name, ip), expected_on.get(device.name)
-                    if expected is None or not _cross_off(expected.neigh, key, mac):
+                    if expected is None or not _pop_if_expected(expected.neigh, key, mac):
                         neigh[key] = mac
                 elif lasting and row.mac[:1] and not row.mac[0] & 1 and any(row.mac):
                     what = f"{text_ip(ip)} dev {device.name} lladdr {text_mac(row.mac)}"
-                    _foreign(found, "neighbour", what)
+                    _add_foreign(found, "neighbour", what)

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import Links, PeerSpec
-from meshd.kernel.failures import about
+from meshd.kernel.failures import with_context
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
@@ -40,7 +40,12 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
-from meshd.plan.changes.stale_flows import doubt, is_forwarded, recreated, withdrawn
+from meshd.plan.changes.stale_flows import (
+    after_element_changes,
+    after_table_recreation,
+    is_forwarded,
+    unpublished_udp_ports,
+)
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
@@ -70,13 +75,13 @@ class Applier:
         link: netlink.Netlink,
         links: Links,
         firewall: Firewall,
-        echoes: OwnEvents,
+        own_events: OwnEvents,
         conntrack: Conntrack,
     ) -> None:
         self._netlink = link
         self._links = links
         self._firewall = firewall
-        self._echoes = echoes
+        self._own_events = own_events
         self._conntrack = conntrack
         self._local = functools.partial(addresses.local, link)
 
@@ -85,11 +90,11 @@ class Applier:
 
         ``peers`` describes the container end of each veth pair to create, by the host end's name.
         """
-        self._echoes.at_work = True
+        self._own_events.is_applying = True
         try:
             return self._apply(ops, peers)
         finally:
-            self._echoes.at_work = False
+            self._own_events.is_applying = False
 
     def _apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None) -> Failures:
         failures: Failures = []
@@ -106,14 +111,14 @@ class Applier:
             self._rows(together, failures, there)
             together = []
             if kind is PutRows:
-                self._in_bulk(same, failures, there)
+                self._write_bulk(same, failures, there)
                 continue
             if kept:
-                guards = [op for op in same if _guards(op, kept)]
+                guards = [op for op in same if _unguards_device(op, kept)]
                 words = "the object that it protects still exists"
                 failures += [(op, KernelError(kinds.text(op.named), words=words)) for op in guards]
                 same = [op for op in same if op not in guards]
-            for op, error in zip(same, self._alone(kind, same, peers), strict=True):
+            for op, error in zip(same, self._apply_singly(kind, same, peers), strict=True):
                 if error is not None:
                     failures.append((op, error))
                     if isinstance(op, DelLink):
@@ -121,7 +126,7 @@ class Applier:
                 elif isinstance(op, PutLink):
                     there.add(op.key)
         self._rows(together, failures, there)
-        self._refusal(self._release_link_local, ops)
+        self._error_of(self._release_link_local, ops)
         return failures
 
     def _release_link_local(self, ops: Sequence[Op]) -> None:
@@ -129,9 +134,9 @@ class Applier:
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
         if (elements or macs) and (claimants := self._firewall.learned("claimants")):
-            self._firewall.unlearn(linklocal.ended(claimants, elements, macs))
+            self._firewall.unlearn(linklocal.reserved_for_removed(claimants, elements, macs))
 
-    def _alone(
+    def _apply_singly(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
     ) -> list[KernelError | None]:
         """Apply ops that change devices or the firewall, and return each op's error or None."""
@@ -148,11 +153,11 @@ class Applier:
                 outcome[i] = error
             return outcome
         if kind in (PutElement, DelElement):
-            return [self._refusal(self._change_elements, kind, ops)] * len(ops)
-        return [self._refusal(self._set_firewall, op) for op in ops]
+            return [self._error_of(self._change_elements, kind, ops)] * len(ops)
+        return [self._error_of(self._set_firewall, op) for op in ops]
 
     @staticmethod
-    def _refusal(call: Callable[..., None], *args: object) -> KernelError | None:
+    def _error_of(call: Callable[..., None], *args: object) -> KernelError | None:
         try:
             call(*args)
         except KernelError as error:
@@ -164,16 +169,16 @@ class Applier:
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         have = self._firewall.elements
         gone = {} if puts else {op.key: have.get(op.key, b"") for op in ops}
-        ports = withdrawn({of: value for of, value in gone.items() if of in have})
+        ports = unpublished_udp_ports({of: value for of, value in gone.items() if of in have})
         self._firewall.change(puts, gone)
-        self._conntrack.forget(doubt(puts, gone, self._firewall.elements), self._local)
+        self._conntrack.forget(after_element_changes(puts, gone, self._firewall.elements), self._local)
         if ports:
             self._conntrack.forget_udp({port for port, *_ in ports}, functools.partial(is_forwarded, ports))
 
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)
         if self._firewall.set(op.text, whole):
-            self._conntrack.forget(recreated(whole), self._local)
+            self._conntrack.forget(after_table_recreation(whole), self._local)
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
         """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""
@@ -185,16 +190,18 @@ class Applier:
         sent: list[Op] = []
         answers: list[KernelError | None] = []
         for (kind, group), on in zip(groups, devices, strict=True):
-            known: list[Any] = group if index.keys() >= set(on) else _on_devices(group, index, failures)
+            known: list[Any] = (
+                group if index.keys() >= set(on) else _with_existing_device(group, index, failures)
+            )
             sent += known
             if kind is PutAddr:
                 self._delete_unmarked([op.key for op in known], index)
             if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
                 answers += self._netlink.transact(messages)
                 messages = []
-                answers += self._runs(kind, [op.key for op in known], [op.value for op in known], index)
+                answers += self._write_runs(kind, [op.key for op in known], [op.value for op in known], index)
             else:
-                messages += self._noted(kind, known, index)
+                messages += self._pack_and_expect(kind, known, index)
         answers += self._netlink.transact(messages)
         if answers.count(None) == len(sent):
             return
@@ -205,7 +212,7 @@ class Applier:
             if error.errno == errno.EEXIST and isinstance(op, PutFdb):
                 taken.append(op)
             elif not _is_gone(op, error):
-                failures.append((op, _about(op, error)))
+                failures.append((op, _op_error(op, error)))
         if taken:
             self._replace(taken, index, failures)
 
@@ -213,9 +220,9 @@ class Applier:
         """Delete those ``addrs`` that another program has added, so that we can add them again as meshd's."""
         with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
             ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
-            self._netlink.transact(self._noted(DelAddr, ops, index))
+            self._netlink.transact(self._pack_and_expect(DelAddr, ops, index))
 
-    def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
+    def _write_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
         """Write FDB and neighbour entries in bulk.
 
         Each entry that the kernel refuses is retried as a separate op, so that its error can be reported.
@@ -224,11 +231,11 @@ class Applier:
             devices = {key.dev for key in keys}
             index = self._links.indices([*devices], there)
             if index.keys() >= devices:
-                refused = self._runs(kind, keys, values, index)
+                refused = self._write_runs(kind, keys, values, index)
                 keys, values = itertools.compress(keys, refused), itertools.compress(values, refused)
             self._rows([(kind, [*map(kind, keys, values)])], failures, there)
 
-    def _runs(
+    def _write_runs(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
     ) -> list[KernelError | None]:
         """Write many FDB or neighbour entries, packing similar entries into a single buffer.
@@ -243,33 +250,33 @@ class Applier:
             some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
             return some, of_some, pack(some, of_some, index)
 
-        with self._echoes.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
+        with self._own_events.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
             for some, of_some, run in packer.map(packed, range(0, len(keys), PACKED_ROWS)):
                 if run is None:
-                    messages = self._noted(kind, [*map(kind, some, of_some)], index)
+                    messages = self._pack_and_expect(kind, [*map(kind, some, of_some)], index)
                     for at in range(0, len(messages), RUN_ROWS):
                         answers += self._netlink.transact(messages[at : at + RUN_ROWS])
                     continue
                 if is_fdb and index[some[0].dev] != filled:
-                    self._note_run(some[0], of_some[0], run, index)
+                    self._expect_run(some[0], of_some[0], run, index)
                 answers += self._netlink.transact_run(run.data, len(some), RUN_ROWS)
         return answers
 
-    def _noted(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
+    def _pack_and_expect(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
         """Pack the ops' netlink messages, and tell the event watcher that the resulting events are ours."""
         messages = MESSAGES[kind]
         if messages.events:
-            self._echoes.rows(messages.events(ops, index))
+            self._own_events.rows(messages.events(ops, index))
         keys = [op.key for op in ops]
         if messages.run is None:
             return messages.pack(keys, index)
         return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
 
-    def _note_run(self, key: FdbKey, target: FdbTarget, run: bulk.Run, index: Index) -> None:
-        if run.leads:
-            self._echoes.runs(key.where, True, index[key.dev], run.macs, run.leads)
+    def _expect_run(self, key: FdbKey, target: FdbTarget, run: bulk.Run, index: Index) -> None:
+        if run.vteps:
+            self._own_events.expect_run(key.where, True, index[key.dev], run.macs, run.vteps)
         else:
-            self._echoes.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
+            self._own_events.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
 
     def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
         """Overwrite existing entries in the FDBs of VXLAN devices.
@@ -286,15 +293,15 @@ class Applier:
             if row is None or not alike or (row.nhid is None) != (op.value.nhid is None):
                 messages += rows.del_fdb([op.key], index)
                 owner.append(i)
-                self._echoes.row(("self", False, index[op.key.dev], op.key.mac, None))
+                self._own_events.expect_entry(("self", False, index[op.key.dev], op.key.mac, None))
             messages += rows.put_fdb([(op.key, op.value)], index, replace=True)
             owner.append(i)
         answers = zip(owner, self._netlink.transact(messages), strict=True)
         refused = {i: error for i, error in answers if error is not None and error.errno != errno.ENOENT}
-        failures += [(ops[i], _about(ops[i], error)) for i, error in refused.items()]
+        failures += [(ops[i], _op_error(ops[i], error)) for i, error in refused.items()]
 
 
-def _on_devices(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
+def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
     """Return the ops whose device exists.
 
     Of the other ops, a deletion counts as successful, and any other op is added to ``failures``.
@@ -306,7 +313,7 @@ def _on_devices(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
     return [op for op in ops if op.device in index]
 
 
-def _guards(op: Op, devices: Set[str]) -> bool:
+def _unguards_device(op: Op, devices: Set[str]) -> bool:
     """Return whether an op deletes nftables tables or set elements that restrict one of ``devices``."""
     if isinstance(op, DelElement):
         return op.device in devices
@@ -325,5 +332,5 @@ def _is_gone(op: Op, error: KernelError) -> bool:
     return error.errno in _GONE or (left and error.errno == errno.EOPNOTSUPP)
 
 
-def _about(op: Op, error: KernelError) -> KernelError:
-    return about(kinds.text(op.named), error)
+def _op_error(op: Op, error: KernelError) -> KernelError:
+    return with_context(kinds.text(op.named), error)

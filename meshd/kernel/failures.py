@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from meshd.errors import KernelError
 
 
-def about(what: str, error: KernelError | OSError) -> KernelError:
+def with_context(what: str, error: KernelError | OSError) -> KernelError:
     """Return an error about ``what``, with the errno and the kernel's message from ``error``."""
     if isinstance(error, OSError):
         return KernelError(what, errno=error.errno or 0, words=error.strerror or str(error))
@@ -15,23 +15,23 @@ def about(what: str, error: KernelError | OSError) -> KernelError:
 
 
 @contextmanager
-def converted(what: str) -> Iterator[None]:
+def as_kernel_error(what: str) -> Iterator[None]:
     """Raise an OSError from the block as a KernelError about ``what``."""
     try:
         yield
     except OSError as error:
-        raise about(what, error) from None
+        raise with_context(what, error) from None
 
 
-def first(answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> KernelError | None:
+def first_error(answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> KernelError | None:
     """Return the first error among the answers to some requests, skipping the errnos in ``ignore``."""
     return next((error for error in answers if error is not None and error.errno not in ignore), None)
 
 
 def check(what: str, answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> None:
     """Raise the first error in ``answers`` whose errno is not in ``ignore``, as an error about ``what``."""
-    if error := first(answers, ignore):
-        raise about(what, error)
+    if error := first_error(answers, ignore):
+        raise with_context(what, error)
 
 
 def no_device(name: str) -> KernelError:

@@ -7,5 +7,5 @@ from meshd.kernel import failures
 
 def names() -> dict[int, str]:
     """Return each interface's name by its index. Raises KernelError, for example without file descriptors."""
-    with failures.converted("listing the network interfaces"):
+    with failures.as_kernel_error("listing the network interfaces"):
         return dict(socket.if_nameindex())

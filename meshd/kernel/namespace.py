@@ -56,27 +56,27 @@ class Namespace:
 
     def __init__(self, vxlan_port: int = VXLAN_PORT) -> None:
         self._vxlan_port = vxlan_port
-        with failures.converted("opening a netlink socket"):
+        with failures.as_kernel_error("opening a netlink socket"):
             self._netlink = netlink.Netlink()
-        self._echoes = OwnEvents()
-        self._echoes.port(self._netlink.port_id)
+        self._own_events = OwnEvents()
+        self._own_events.port(self._netlink.port_id)
         self._container_devices = ContainerDevices(self._netlink)
-        self._links = Links(self._netlink, self._echoes, self._container_devices)
+        self._links = Links(self._netlink, self._own_events, self._container_devices)
         self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
         self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
         self._table = names.table(vxlan_port)
-        self._firewall = Firewall(self._echoes, self._table)
+        self._firewall = Firewall(self._own_events, self._table)
         self._conntrack = Conntrack()
-        self._applier = Applier(self._netlink, self._links, self._firewall, self._echoes, self._conntrack)
+        self._applier = Applier(self._netlink, self._links, self._firewall, self._own_events, self._conntrack)
         # meshd's rules in other programs' firewalls
-        self.openings = Openings(self._echoes, self._firewall.socket.generation, self._table)
+        self.openings = Openings(self._own_events, self._firewall.socket.generation, self._table)
         self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
         self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)
-        self.packets = PacketWatch(self._firewall, self._echoes, self._table)
+        self.packets = PacketWatch(self._firewall, self._own_events, self._table)
         self._wireguard: Wireguard | None = None
-        self._ahead: Prefetch | None = None
+        self._prefetch: Prefetch | None = None
 
     def close(self) -> None:
         """Close the sockets. Kernel objects are left in place."""
@@ -102,7 +102,7 @@ class Namespace:
         omitted from the result. So entries are compared while the kernel is still dumping, and only the
         differences take memory.
         """
-        ahead, self._ahead = self._ahead or Prefetch(), None
+        ahead, self._prefetch = self._prefetch or Prefetch(), None
         return actual.dump(
             self._netlink, self._firewall, cluster_mark, firewall,
             self._container_devices, self._vxlan_port, ahead.chunks(), expected,
@@ -117,7 +117,7 @@ class Namespace:
 
         Raises KernelError.
         """
-        return self._firewall.held()
+        return self._firewall.read_elements()
 
     def tables_of(self, ruleset: Ruleset) -> RulesetTables:
         """Create the manager of a feature's nftables tables. This does not block."""
@@ -129,7 +129,7 @@ class Namespace:
         Subscribe to kernel events (``watch``) first, so that no change is missed. ``by_mac`` names VXLAN
         devices whose entries are looked up one MAC at a time instead of being dumped (rows/bymac.py).
         """
-        self._ahead = Prefetch(by_mac)
+        self._prefetch = Prefetch(by_mac)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return those that failed.
@@ -141,7 +141,7 @@ class Namespace:
 
     def delete_link(self, name: str) -> None:
         """Delete one of our devices, if it still exists. Raises KernelError."""
-        if error := failures.first(self._links.delete([name])):
+        if error := failures.first_error(self._links.delete([name])):
             raise error
 
     def ends_at(self, pid: int, ifname: str, cluster_mark: str) -> list[str]:
@@ -149,7 +149,7 @@ class Namespace:
 
         The result is a list, which is empty if this cluster has no such veth. Raises KernelError.
         """
-        return self._container_devices.ends_at(pid, ifname, names.alias_head(cluster_mark))
+        return self._container_devices.ends_at(pid, ifname, names.alias_prefix(cluster_mark))
 
     def links_exist(self, names: Iterable[str]) -> set[str]:
         """Return those of ``names`` that are devices in this namespace. Raises KernelError."""
@@ -171,7 +171,7 @@ class Namespace:
         """
         if not device.startswith(names.CONTAINER_DEVICE):
             return peer_device.read(self._netlink, device)
-        where = self._container_devices.where(device)
+        where = self._container_devices.location_of(device)
         return None if where is None else peer_device.read_at(self._netlink, *where)
 
     def passes(self, port: str, bridge: str) -> bool:
@@ -230,7 +230,7 @@ class Namespace:
 
     def published_elsewhere(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""
-        return self._firewall.elsewhere()
+        return self._firewall.ports_of_other_clusters()
 
     def listeners(self) -> list[sockets.Listener]:
         """Return the listening sockets of this namespace. Raises KernelError."""
@@ -249,11 +249,11 @@ class Namespace:
 
     def lacking(self) -> dict[str, str]:
         """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
-        return supported.lacking(self._netlink)
+        return supported.missing_kinds(self._netlink)
 
     def ruleset(self) -> str:
         """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""
-        return nfttool.run(self._echoes, ["list", "ruleset"], about="the firewall cannot be listed")
+        return nfttool.run(self._own_events, ["list", "ruleset"], about="the firewall cannot be listed")
 
     def forwarding(self) -> Forwarding:
         """Read the IP forwarding and router advertisement settings. Raises KernelError."""
@@ -281,4 +281,4 @@ class Namespace:
         Use the returned Watch on the event loop's thread, and keep only one Watch open at a time. Raises
         KernelError.
         """
-        return Watch(self._echoes, own=own, port_id=self._netlink.port_id, table=self._table)
+        return Watch(self._own_events, own=own, port_id=self._netlink.port_id, table=self._table)

@@ -171,7 +171,7 @@ class PodEnforcer:
             if on:
                 files.write(self._marker, "")
             else:
-                with files.refusals(self._marker):
+                with files.as_state_errors(self._marker):
                     self._marker.unlink(missing_ok=True)
                     files.sync_dir(self._marker.parent)
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.endpoints.records import following, own_item
+from meshd.endpoints.records import next_version, own_item
 from meshd.kubernetes.protocol import LocalPod
 from meshd.model import Attachment, Endpoint, EndpointId, Kind
 from meshd.runtime.locks import Locks
@@ -49,7 +49,7 @@ def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Comb
 
 async def relabel(tables: Tables, writer: RecordWriter, locks: Locks, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
-    async with locks.plugging(id_):
+    async with locks.endpoint_lock(id_):
         first, second = own_item(tables, id_), tables.store.get(Kind.ATTACHMENT, id_)
         if not (
             first and isinstance(first.body, Endpoint) and second and isinstance(second.body, Attachment)
@@ -62,5 +62,7 @@ async def relabel(tables: Tables, writer: RecordWriter, locks: Locks, id_: Endpo
             (first, msgspec.structs.replace(first.body, labels=combined.labels, pod_uid=pod.uid)),
             (second, msgspec.structs.replace(second.body, pod_labels=combined.copied)),
         )
-        if changed := [following(tables, writer, item, body) for item, body in bodies if body != item.body]:
+        if changed := [
+            next_version(tables, writer, item, body) for item, body in bodies if body != item.body
+        ]:
             await writer.commit(changed)

@@ -64,7 +64,7 @@ class Prober:
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
         self._stale = True  # whether the paths that are in use must be recomputed
         # A counter that makes successive tests of a path use different networks.
-        self._turns = itertools.count()
+        self._network_rotation = itertools.count()
         self._testing: set[Path] = set()
         # The channel on which each running test awaits its answer, keyed by the peer and the test's nonce.
         self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}
@@ -140,7 +140,7 @@ class Prober:
         """Probe one path until a probe arrives or ATTEMPTS tries are reported lost. Record the result."""
         cluster, networks = self._cluster, self._networks.get(path, [])
         nonce, lost, refusal = cluster.entropy(frames.NONCE_BYTES), 0, ""
-        network = networks[next(self._turns) % len(networks)] if networks else b""
+        network = networks[next(self._network_rotation) % len(networks)] if networks else b""
         self._answers[path.host, nonce], answers = trio.open_memory_channel[bool](1)
         try:
             # Allow extra attempts, because a peer that is still setting up the path does not answer.

@@ -52,7 +52,7 @@ async def adopt_networks(
             id=text_id(id_),
         )
     for id_ in mine.keys() & cluster.networks.keys():
-        await _widen(cluster, grant_requests, id_, mine[id_])
+        await _add_kernel_subnets(cluster, grant_requests, id_, mine[id_])
     return [*new]
 
 
@@ -64,7 +64,9 @@ def _may_be_default(settings: Settings, network: Network) -> bool:
     return any(prefix.overlaps(ipaddress.ip_network(pool)) for pool in settings.pools.v4)
 
 
-async def _widen(cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId, found: Network) -> None:
+async def _add_kernel_subnets(
+    cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId, found: Network
+) -> None:
     """Add to a network's record the subnets that only the kernel has. No other host may know the network."""
     has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
@@ -85,16 +87,18 @@ async def _widen(cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId
             log.warning("subnet not adopted", subnet=subnets[0].cidr, error=error.what)
 
 
-async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
+async def restore_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
     """Give the requested name to a network whose record was rebuilt from the kernel, and return the network.
 
     Returns None if ``find_nameless`` finds no such network. Raises BadRequest, Conflict listing the
     differences from the request, or Unavailable on a disk error.
     """
-    async with cluster.locks.planning:
+    async with cluster.locks.network_create_lock:
         if (item := find_nameless(cluster, request)) is None:
             return None
-        await cluster.writer.commit([update.changed(cluster, item, **lost_fields(cluster, item, request))])
+        await cluster.writer.commit(
+            [update.next_record(cluster, item, **lost_fields(cluster, item, request))]
+        )
         return networks.by_id(cluster, item.id)
 
 

@@ -6,7 +6,7 @@ from meshd.alarms import AlarmKind
 from meshd.model import Network, NetworkId, text_first
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.tables import Tables
-from meshd.state.networks.conflicts import NetworkConflict, lan_conflicts, rivals
+from meshd.state.networks.conflicts import NetworkConflict, find_conflicts, lan_conflicts
 
 RIVALS_NAMED_MAX = 4  # conflicting pairs of networks listed in one line of `status`
 RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
@@ -27,11 +27,11 @@ class ConflictWatch:
         if self._compared == tables.networks:
             return
         self._compared = dict(tables.networks)
-        apart = self._named(rivals(tables.networks))
+        apart = self._describe(find_conflicts(tables.networks))
         hint = "remove one network of each pair, and recreate it without --subnet and --vni"
         alarm = RIVALS(f"conflicting networks that cannot be used on the same host: {apart}", hint)
         self._alarms.update(RIVALS, alarm if apart else None)
-        twice = self._named(lan_conflicts(tables.networks))
+        twice = self._describe(lan_conflicts(tables.networks))
         hint = (
             "two containers on one LAN may get the same address: move the containers of one network to the "
             "other, then remove the empty network"
@@ -39,8 +39,8 @@ class ConflictWatch:
         alarm = LAN_RIVALS(f"networks that allocate the same addresses: {twice}", hint)
         self._alarms.update(LAN_RIVALS, alarm if twice else None)
 
-    def _named(self, found: Sequence[NetworkConflict]) -> str:
-        shown = self._tables.networks.shown
+    def _describe(self, found: Sequence[NetworkConflict]) -> str:
+        shown = self._tables.networks.display_name
         return text_first(
             found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
         )

@@ -26,7 +26,7 @@ BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
 TUNNEL_DOWN = AlarmKind("tunnel-down")
 
 
-def trouble(reconciler: Reconciler, network: Network) -> KernelError | None:
+def tunnel_error(reconciler: Reconciler, network: Network) -> KernelError | None:
     """Return the WireGuard error that keeps an encrypted network's packets from leaving this host, if any."""
     return reconciler.tunnels.trouble if is_encrypted(network) else None
 

@@ -12,7 +12,7 @@ from meshd.alarms import AlarmKind
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.model import Item, Kind, NetworkId
 from meshd.networks import networks
-from meshd.networks.adopted import give_name
+from meshd.networks.adopted import restore_name
 from meshd.networks.removal import remove_network
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
@@ -40,21 +40,25 @@ async def ensure_network(
     Raises the errors of networks.create_network, or Conflict listing the differences if a different network
     has that name.
     """
-    there, new = _named(cluster, request.name), False
+    there, new = _find_by_name(cluster, request.name), False
     if there is None:
         try:
             there, new = await create_once(cluster, cluster_lock, request), True
         except Conflict:
-            there = _named(cluster, request.name)  # a concurrent request may have created it
+            there = _find_by_name(cluster, request.name)  # a concurrent request may have created it
             if there is None:
-                adopted = await give_name(cluster, request)
+                adopted = await restore_name(cluster, request)
                 if adopted is None:
                     raise
                 return adopted, True
     if _may_have_duplicates(cluster, cluster.clock, there):
         await trio.sleep(TWIN_S)
-        first = _named(cluster, request.name)
-        if first is not None and first.id != there.id and (not new or await _gave_way(cluster, there, first)):
+        first = _find_by_name(cluster, request.name)
+        if (
+            first is not None
+            and first.id != there.id
+            and (not new or await _merge_into_earlier(cluster, there, first))
+        ):
             there, new = first, False
     differing = [] if new else differences(networks.facts(there), request)
     if differing:
@@ -70,11 +74,11 @@ async def create_once(
     cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, network_id: NetworkId | None = None
 ) -> Item:
     """Create a network like networks.create_network, after any other host that is creating the same name."""
-    async with creating(cluster_lock, request, request.name):
+    async with creation_lock(cluster_lock, request, request.name):
         return await networks.create_network(cluster, request, network_id=network_id)
 
 
-def creating(
+def creation_lock(
     cluster_lock: ClusterLock, request: NetworkRequest, identity: str
 ) -> AbstractAsyncContextManager[None]:
     """Return the lock for creating the network that ``identity`` stands for. A bridge network needs none."""
@@ -89,7 +93,7 @@ def _may_have_duplicates(tables: Tables, clock: Clock, there: Item) -> bool:
     return young and not networks.is_local(there) and len(tables.alive()) > 1
 
 
-async def _gave_way(cluster: Cluster, made: Item, first: Item) -> bool:
+async def _merge_into_earlier(cluster: Cluster, made: Item, first: Item) -> bool:
     """Merge the network ``made`` into ``first``, which another host created at the same time.
 
     Returns False, and removes nothing, if ``made`` already has endpoints.
@@ -101,7 +105,7 @@ async def _gave_way(cluster: Cluster, made: Item, first: Item) -> bool:
     return True
 
 
-def _named(tables: Tables, name: str) -> Item | None:
+def _find_by_name(tables: Tables, name: str) -> Item | None:
     """Return the network with this name, unless it is built in or being removed."""
     id_ = None if name in BUILTIN_NAMES else tables.networks.named(name)
     item = None if id_ is None else networks.by_id(tables, id_)

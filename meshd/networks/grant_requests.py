@@ -60,7 +60,7 @@ class GrantRequests:
         """
         name, exact = self._cluster.host_name(owner), exact_start is not None
         start = near if exact_start is None else exact_start
-        return await self._granted(
+        return await self._request_grants(
             owner,
             lambda number: BlockAsk(number, network, size, exact, start),
             Unavailable(
@@ -79,7 +79,7 @@ class GrantRequests:
         Raises Conflict with the creator's reason if it refuses, and Unavailable if it does not answer.
         """
         name = self._cluster.host_name(creator)
-        return await self._granted(
+        return await self._request_grants(
             creator,
             lambda number: SubnetAsk(number, network, tuple(subnets), tuple(gateways)),
             Unavailable(
@@ -109,7 +109,7 @@ class GrantRequests:
             self._awaited = [each for each in self._awaited if each is not awaited]
         return sorted(host for host, items in awaited.items() if items)
 
-    async def _granted(
+    async def _request_grants(
         self,
         host: HostId,
         ask: Callable[[int], Ask],

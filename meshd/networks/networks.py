@@ -16,13 +16,13 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import lookup
 from meshd.state.addresses.allocation import BlockView, blocks_view
-from meshd.state.addresses.blocks import deal, genesis
+from meshd.state.addresses.blocks import distribute_initial_blocks, genesis
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import OPTION
 from meshd.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
-from meshd.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, unreadable
+from meshd.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, why_unusable
 from meshd.swim.members import State
 
 KINDS = (Kind.NETWORK, Kind.LOCAL_NETWORK)
@@ -52,11 +52,11 @@ NAMELESS_MAX = 4  # networks listed in one error message
 def live(tables: Tables) -> list[Item]:
     """Return all live networks, cluster-wide and local, including their added subnets.
 
-    Networks whose records only a newer meshd understands are left out (``unreadable`` in
+    Networks whose records only a newer meshd understands are left out (``why_unusable`` in
     state/networks/request.py).
     """
     items = (item for kind in KINDS for item in tables.store.live(kind))
-    return [known(tables, item) for item in items if item.id in tables.networks]
+    return [with_granted_subnets(tables, item) for item in items if item.id in tables.networks]
 
 
 def count(tables: Tables) -> int:
@@ -64,7 +64,7 @@ def count(tables: Tables) -> int:
     return len(UNMANAGED) + len(tables.networks)
 
 
-def known(tables: Tables, item: Item) -> Item:
+def with_granted_subnets(tables: Tables, item: Item) -> Item:
     """Return a copy of a network's record that includes the subnets added by grants. Never commit it."""
     body = tables.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
@@ -85,13 +85,13 @@ def resolve(tables: Tables, name_or_id: str) -> Item:
     try:
         return by_id(tables, lookup.resolve(name_or_id, tables.networks))
     except NotFound as error:
-        item = _unreadable(tables, name_or_id)
+        item = _find_unreadable(tables, name_or_id)
         if item is None and (adopted := [tables.networks[id_] for id_ in nameless(tables)]):
             told = text_first(adopted, NAMELESS_MAX, lambda one: f"{one.name} ({one.subnets[0].cidr})")
             raise NotFound(error.what, f"it may be {told}, whose name was lost: {NAME_AGAIN}") from None
         if item is None:
             raise
-        why = unreadable(item.id, facts(item))
+        why = why_unusable(item.id, facts(item))
         raise Conflict(f"network {facts(item).name} cannot be used here: {why}", LATER) from None
 
 
@@ -100,7 +100,7 @@ def nameless(tables: Tables) -> list[NetworkId]:
     return sorted(id_ for id_, network in tables.networks.items() if network.name == recovered.name(id_))
 
 
-def _unreadable(tables: Tables, name_or_id: str) -> Item | None:
+def _find_unreadable(tables: Tables, name_or_id: str) -> Item | None:
     """Find a live network whose record only a newer version of meshd understands."""
     ids = tables.claims.keys() - tables.networks.keys()
     items = (item for kind in KINDS for id_ in ids if (item := tables.store.get(kind, id_)) is not None)
@@ -118,7 +118,7 @@ def of_endpoints(tables: Tables, name_or_id: str) -> NetworkId:
     try:
         return resolve(tables, name_or_id).id
     except Conflict:
-        item = _unreadable(tables, name_or_id)
+        item = _find_unreadable(tables, name_or_id)
         if item is None:
             raise
         return item.id
@@ -129,7 +129,7 @@ def by_id(tables: Tables, network_id: NetworkId) -> Item:
     for kind in KINDS:
         item = tables.store.get(kind, network_id)
         if item is not None and not item.dead and network_id in tables.networks:
-            return known(tables, item)
+            return with_granted_subnets(tables, item)
     raise NotFound("the network has been removed", "list the networks with: meshctl network ls")
 
 
@@ -174,11 +174,11 @@ def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
 
     On a host-local network, this host owns every address.
     """
-    return _all_mine(item.id, layout.end, tables.me) if is_local(item) else tables.grants
+    return _local_grant_book(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
 @functools.lru_cache(NETWORKS_KEPT)
-def _all_mine(network: NetworkId, end: int, me: HostId) -> GrantBook:
+def _local_grant_book(network: NetworkId, end: int, me: HostId) -> GrantBook:
     """Return grants that give this host all of a network's addresses. Do not modify the cached result."""
     book = GrantBook()
     book.add(genesis(network, end, me, ()))
@@ -199,9 +199,9 @@ async def create_network(
 
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
-    async with cluster.locks.planning:
+    async with cluster.locks.network_create_lock:
         network_id = network_id or fresh_id(cluster, cluster.entropy)
-        network = await planned(cluster, request, network_id, cluster.claims, builtin=builtin)
+        network = await plan_settings(cluster, request, network_id, cluster.claims, builtin=builtin)
         item, *grants = first_records(cluster, network_id, network)
         await cluster.writer.commit([item, *grants])
     if is_local(item) and not builtin:  # built-in networks are created before the reconciler runs
@@ -209,7 +209,7 @@ async def create_network(
     return item
 
 
-async def planned(
+async def plan_settings(
     cluster: Cluster, request: NetworkRequest, network_id: NetworkId, claims: Claims, *, builtin: bool = False
 ) -> Network:
     """Validate a request for a new network, and return the network's settings without creating it.
@@ -222,7 +222,7 @@ async def planned(
         check_gives_addresses(cluster.alarms, "no network can be created")
     vnis: dict[int, str] = {}
     if request.driver == "overlay":
-        vnis = await vxlans.taken(
+        vnis = await vxlans.foreign_vnis(
             cluster, cluster.settings, cluster.reconciler, cluster.kernel, encrypted=OPTION in request.options
         )
     if request.driver in LAN_DRIVERS:
@@ -250,12 +250,16 @@ def first_records(tables: Tables, network_id: NetworkId, network: Network) -> li
     item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, tables.me), network)
     if is_local(item):
         return [item]
-    layout, hosts = Layout.of(item), relied_on(tables)
+    layout, hosts = Layout.of(item), grant_recipients(tables)
     root = genesis(network_id, layout.end, tables.me, hosts)
-    return [item, root, *(grant for space in layout.spaces for grant in deal(root, space, hosts))]
+    return [
+        item,
+        root,
+        *(grant for space in layout.spaces for grant in distribute_initial_blocks(root, space, hosts)),
+    ]
 
 
-def relied_on(tables: Tables) -> list[HostId]:
+def grant_recipients(tables: Tables) -> list[HostId]:
     """Return the live hosts that may be given address blocks, or be named to inherit a forgotten host's.
 
     Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable

@@ -20,8 +20,8 @@ from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Prefix
 from meshd.state.networks import routed
-from meshd.state.networks.pools import in_brief, ula48
-from meshd.state.networks.prefixes import prefix_taken
+from meshd.state.networks.pools import summarise_routes, ula48
+from meshd.state.networks.prefixes import parse_used_prefix
 
 OVERLAP = AlarmKind("subnet-overlap", check="routes")
 ROUTES_MAX = 1024  # the most routes of this host to check a new subnet against; more are summarised
@@ -108,12 +108,12 @@ async def with_live_routes(cluster: Cluster, subnets: Iterable[str]) -> Mapping[
     ``subnets`` or the pools are kept in preference.
     """
     pools = cluster.settings.pools
-    parsed = filter(None, (prefix_taken(text, "") for text in (*subnets, *pools.v4, *pools.v6)))
+    parsed = filter(None, (parse_used_prefix(text, "") for text in (*subnets, *pools.v4, *pools.v6)))
     preferred = [*(each.prefix for each in parsed), ula48(cluster.secret)]
 
     def summary() -> tuple[str, ...]:
         prefixes = dict.fromkeys(str(route.prefix) for route in cluster.kernel.routes(cluster.mark))
-        return in_brief([*prefixes], preferred, ROUTES_MAX)
+        return summarise_routes([*prefixes], preferred, ROUTES_MAX)
 
     routes = await cluster.reconciler.in_kernel_thread(summary)
     if (mine := cluster.hosts.get(cluster.me)) is None:

@@ -25,12 +25,12 @@ STEP_S = 0.05
 HOSTS_NAMED = 3  # hosts listed in one message
 
 
-async def unheard(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
+async def awaited_for_takeover(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
     """Return the members that must still answer before this host may take over a forgotten host's blocks."""
-    return await _wait(gossip, clock, node.unheard)
+    return await _wait(gossip, clock, node.uncompared_members)
 
 
-async def unchecked(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
+async def awaited_for_freshness(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
     """Return the hosts that must still answer to show that this host's state is not from an old backup."""
     return await _wait(gossip, clock, node.freshness.waiting_for)
 
@@ -41,7 +41,7 @@ async def check_fresh(tables: Tables, node: Node, gossip: Gossip, clock: Clock) 
     Call this before giving addresses to another host, because outdated state could lead to granting them
     twice.
     """
-    if missing := names(tables, await unchecked(node, gossip, clock)):
+    if missing := names(tables, await awaited_for_freshness(node, gossip, clock)):
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
             f"{tables.host_name(tables.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
@@ -60,14 +60,14 @@ async def _wait(gossip: Gossip, clock: Clock, missing: Callable[[float], list[Me
     return found
 
 
-def absent(tables: Tables, node: Node) -> list[str]:
+def failed_member_names(tables: Tables, node: Node) -> list[str]:
     """Return the names of failed members, which prevent taking over any forgotten host's addresses."""
     return names(tables, (member for member in node.others() if member.state == State.FAILED))
 
 
 def not_taken_over(tables: Tables, node: Node, what: str) -> Unavailable:
     """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
-    if hosts := absent(tables, node):
+    if hosts := failed_member_names(tables, node):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
             f"start {hosts[0]}; if it is permanently off: {shell.forget(hosts[0])}",

@@ -42,15 +42,15 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
     """
     if name_or_id in BUILTIN_NAMES:
         raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
-    async with cluster.locks.planning:
+    async with cluster.locks.network_create_lock:
         item = networks.resolve(cluster, name_or_id)
         name = networks.facts(item).name
         if networks.is_local(item) and name in BUILTIN_NAMES:
             raise BadRequest(f"network {name} cannot be removed: it always exists")
-        users = users_of(cluster, item, cluster.endpoints.on(item.id))
+        users = blocking_endpoints(cluster, item, cluster.endpoints.on(item.id))
         if users:
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
-            total, told = len(users), ", ".join(_told(cluster, by_host))
+            total, told = len(users), ", ".join(_describe_users(cluster, by_host))
             raise InUse(
                 f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
@@ -68,7 +68,7 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
     return item
 
 
-def users_of(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
+def blocking_endpoints(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
     """Return those of a network's endpoints that keep it from being removed."""
     if not is_kubernetes(networks.facts(network)):
         return list(endpoints)
@@ -76,7 +76,7 @@ def users_of(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> 
     return [id_ for id_ in endpoints if tables.endpoints[id_].ifname != host_device]
 
 
-def _told(tables: Tables, using: Counter[HostId]) -> list[str]:
+def _describe_users(tables: Tables, using: Counter[HostId]) -> list[str]:
     """Describe the hosts that use a network, those with the most endpoints first."""
     most = sorted((-count, tables.host_name(host)) for host, count in using.items())
     told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
@@ -88,7 +88,7 @@ def _removal(tables: Tables, item: Item) -> Item:
     stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
     contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
     tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))
-    return edits.removing_with([item, *contents], tombstone)
+    return edits.tombstone_with_ancestry([item, *contents], tombstone)
 
 
 def _tombstone(item: Item) -> Item:
@@ -105,7 +105,7 @@ async def keep_if_in_use(tables: Tables, writer: RecordWriter, node: Node, befor
     now = tables.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
-    if not users_of(tables, before, tables.endpoints.at(before.id, tables.me)):
+    if not blocking_endpoints(tables, before, tables.endpoints.at(before.id, tables.me)):
         return False
     # Copy the record's update count into the new version, so that if several hosts restore the network, the
     # most recently updated copy wins.
@@ -118,7 +118,7 @@ async def keep_if_in_use(tables: Tables, writer: RecordWriter, node: Node, befor
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
     if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
         version = version._replace(counter=version.counter + 1)
-    await _follow_up(writer, node, msgspec.structs.replace(before, version=version, body=kept))
+    await _continue_removal(writer, node, msgspec.structs.replace(before, version=version, body=kept))
     return True
 
 
@@ -126,17 +126,17 @@ async def on_endpoint_gone(tables: Tables, writer: RecordWriter, node: Node, net
     """Finish a network's pending removal if no endpoints are left. Call when an endpoint is deleted."""
     for item in (tables.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
-        if item is not None and removing and not tables.endpoints.users(network):
-            await _follow_up(writer, node, _tombstone(item))
+        if item is not None and removing and not tables.endpoints.count_by_host(network):
+            await _continue_removal(writer, node, _tombstone(item))
 
 
-async def _follow_up(writer: RecordWriter, node: Node, item: Item) -> None:
+async def _continue_removal(writer: RecordWriter, node: Node, item: Item) -> None:
     """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
 
     It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that
     host turns out to have been expelled.
     """
-    await writer.commit([node.authority.vouch(item)])
+    await writer.commit([node.authority.countersign(item)])
 
 
 async def finish_removals(tables: Tables, writer: RecordWriter, node: Node) -> None:

@@ -1,6 +1,6 @@
 """The API's routes for networks."""
 
-from meshd.http.route import Call, Made, Route
+from meshd.http.route import Call, CreateResult, Route
 from meshd.networks import update, views
 from meshd.networks.ensure import ensure_network
 from meshd.networks.grant_requests import GrantRequests
@@ -17,12 +17,12 @@ async def _list_networks(cluster: Cluster, call: Call) -> list[NetworkShape]:
 
 async def _create_network(
     cluster: Cluster, cluster_lock: ClusterLock, call: Call, body: NetworkRequest
-) -> Made[NetworkDetail]:
+) -> CreateResult[NetworkDetail]:
     """Create a network.
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
     item, new = await ensure_network(cluster, cluster_lock, body)
-    return Made(views.network(cluster, item), new)
+    return CreateResult(views.network(cluster, item), new)
 
 
 async def _get_network(cluster: Cluster, call: Call) -> NetworkDetail:

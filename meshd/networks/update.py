@@ -17,11 +17,11 @@ from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import edits
-from meshd.state.addresses.blocks import deal
+from meshd.state.addresses.blocks import distribute_initial_blocks
 from meshd.state.addresses.grants import GrantId, grant_item
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.successors import successor_of_forgotten
-from meshd.state.networks.added_subnets import plan_opening, space_size, with_opened
+from meshd.state.networks.added_subnets import plan_addition, space_size, with_added_subnets
 from meshd.state.networks.request import check_addable, check_labels
 from meshd.state.networks.subnets import choose_gateways, parse_subnets
 
@@ -56,19 +56,19 @@ async def update_network(
         raise Conflict(f"network {network.name} is being removed", "choose another network")
     labels = _labels(network, wanted)
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
-    adds_subnets = not _has(network, prefixes, wanted.gateways)
+    adds_subnets = not _has_subnets(network, prefixes, wanted.gateways)
     if adds_subnets:
         await add(cluster, grant_requests, item, prefixes, wanted.gateways)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
-        async with cluster.locks.planning:
+        async with cluster.locks.network_create_lock:
             labels = _labels(networks.facts(_stored(cluster, item)), wanted)
-            await cluster.writer.commit([changed(cluster, item, labels=labels)])
+            await cluster.writer.commit([next_record(cluster, item, labels=labels)])
     if adds_subnets and networks.is_local(item):
         await cluster.reconciler.settled()
     return networks.by_id(cluster, item.id)
 
 
-def _has(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
+def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
     """Return whether the network already has these subnets.
 
     Raises BadRequest for an invalid gateway, and Conflict if the subnets have different gateways.
@@ -94,12 +94,12 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
     return labels
 
 
-def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
+def next_record(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced."""
     now = _stored(cluster, item)
     version = edits.update(now, cluster.me, cluster.clock.wall_ms())
     body = msgspec.structs.replace(networks.facts(now), **fields)
-    return edits.building_on(now, Item(now.kind, now.id, version, body))
+    return edits.with_ancestry(now, Item(now.kind, now.id, version, body))
 
 
 def _stored(tables: Tables, item: Item) -> Item:
@@ -124,23 +124,23 @@ async def add(
     network, so subnets are added even if this host's state may be outdated.
     """
     if networks.is_local(item):
-        async with cluster.locks.planning:
+        async with cluster.locks.network_create_lock:
             now = _stored(cluster, item)
-            opens = _planned(cluster, now, prefixes, gateways)
+            opens = _plan_subnets(cluster, now, prefixes, gateways)
             body = networks.facts(now)
             version = now.version._replace(counter=now.version.counter + 1)
             wider = msgspec.structs.replace(body, subnets=body.subnets + opens)
             await cluster.writer.commit([Item(now.kind, now.id, version, wider)])
         return
-    _planned(cluster, item, prefixes, gateways)
-    opener = reachable_opener(cluster, item)
+    _plan_subnets(cluster, item, prefixes, gateways)
+    opener = reachable_subnet_adder(cluster, item)
     if opener == cluster.me:
         await _open(cluster, item, prefixes, gateways, alone=alone)
     else:
         await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
 
-def reachable_opener(tables: Tables, item: Item) -> HostId:
+def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
     """Return the one host that may add subnets to a cluster-wide network.
 
     Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
@@ -149,7 +149,7 @@ def reachable_opener(tables: Tables, item: Item) -> HostId:
     if last is None:
         what = f"this host does not know yet which host created network {network}"
         raise Unavailable(what, "retry once this host has synced with the other hosts")
-    opener = _opener(tables, last)
+    opener = _subnet_adder(tables, last)
     if opener is None:
         name = tables.host_name(last[1].owner)
         what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
@@ -165,7 +165,7 @@ def reachable_opener(tables: Tables, item: Item) -> HostId:
     return opener
 
 
-def _opener(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
+def _subnet_adder(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
     """Return the host that may add subnets to a network: its creator, or else the creator's successor."""
     key, grant = last
     if grant.owner not in tables.forgotten:
@@ -173,12 +173,12 @@ def _opener(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
     return successor_of_forgotten(tables.grants, key, tables.forgotten)
 
 
-def _planned(
+def _plan_subnets(
     tables: Tables, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
 ) -> tuple[Subnet, ...]:
     network = networks.facts(item)
     check_addable(network, prefixes, tables.claims, tables.hosts, tables.me)
-    return plan_opening(item.id, network, prefixes, gateways)
+    return plan_addition(item.id, network, prefixes, gateways)
 
 
 async def _open(
@@ -196,35 +196,35 @@ async def _open(
     new addresses at once. ``asked`` means that another host requested the subnets. The grant is then signed
     on that host's behalf.
     """
-    async with cluster.locks.planning:
+    async with cluster.locks.network_create_lock:
         last = cluster.grants.last_root(item.id)
         if (
             last is not None
             and last[1].owner in cluster.forgotten
-            and await peer_waits.unheard(cluster.node, cluster.gossip, cluster.clock)
+            and await peer_waits.awaited_for_takeover(cluster.node, cluster.gossip, cluster.clock)
         ):
             what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
             raise peer_waits.not_taken_over(cluster, cluster.node, f"no subnet can be added: {what}")
         if not alone:
             await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
             networks.check_gives_addresses(cluster.alarms, "no subnet can be added")
-        item = networks.known(cluster, _stored(cluster, item))
-        opens = _planned(cluster, item, prefixes, gateways)
+        item = networks.with_granted_subnets(cluster, _stored(cluster, item))
+        opens = _plan_subnets(cluster, item, prefixes, gateways)
         last = cluster.grants.last_root(item.id)
-        if last is None or _opener(cluster, last) != cluster.me:
+        if last is None or _subnet_adder(cluster, last) != cluster.me:
             raise Conflict("only the host that created a network, or its successor, can add subnets to it")
         creator, me = last[1].owner, cluster.me
         size, start = space_size(opens), opens[0].start
         root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
-        wider = Layout.build(item.id, with_opened(networks.facts(item), [root]))
+        wider = Layout.build(item.id, with_added_subnets(networks.facts(item), [root]))
         space = wider.space_at(start)
         if space is None:
             raise ValueError("the subnet has no address space")
         made = grant_item(root)
         taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
-        shares = deal([made, *taken_over][-1], space, networks.relied_on(cluster))
+        shares = distribute_initial_blocks([made, *taken_over][-1], space, networks.grant_recipients(cluster))
         await cluster.writer.commit(
-            [cluster.node.authority.vouch(made) if asked else made, *taken_over, *shares]
+            [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
         )
     return made
 

@@ -102,7 +102,7 @@ def _unmanaged(name: str) -> NetworkShape:
 def _network(cluster: Cluster, item: Item) -> NetworkShape:
     body = networks.facts(item)
     return NetworkShape(
-        cluster.networks.shown(item.id) or body.name,
+        cluster.networks.display_name(item.id) or body.name,
         text_id(item.id),
         body.driver,
         "host" if networks.is_local(item) else "global",
@@ -111,6 +111,6 @@ def _network(cluster: Cluster, item: Item) -> NetworkShape:
         [subnet.gateway for subnet in body.subnets],
         networks.mtu(cluster, item),
         body.internal,
-        cluster.endpoints.users(item.id).total(),
+        cluster.endpoints.count_by_host(item.id).total(),
         "removing" if body.removing else "up",
     )

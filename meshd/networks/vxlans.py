@@ -15,7 +15,7 @@ from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
 
 
-async def taken(
+async def foreign_vnis(
     tables: Tables, settings: Settings, reconciler: Reconciler, kernel: Namespace, *, encrypted: bool
 ) -> dict[int, str]:
     """Return the VNIs that other software's devices use on meshd's VXLAN UDP port, with descriptions.

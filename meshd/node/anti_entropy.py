@@ -13,7 +13,7 @@ from meshd.model import Address, HostId
 from meshd.node.events import SyncWanted
 from meshd.node.freshness import Freshness
 from meshd.node.sender import Sender
-from meshd.node.survey import Survey
+from meshd.node.survey import ComparedPeers
 from meshd.node.sync import wants
 from meshd.node.sync_status import SyncStatus
 from meshd.spread import repair
@@ -44,7 +44,7 @@ class AntiEntropy:
         store: Store,
         sender: Sender,
         status: SyncStatus,
-        survey: Survey,
+        survey: ComparedPeers,
         freshness: Freshness,
         address_of: Callable[[HostId], Address | None],
         request: Callable[[SyncWanted], None],
@@ -110,11 +110,11 @@ class AntiEntropy:
         if theirs.count & (theirs.count - 1) or theirs.count > DATAGRAM_BUCKETS:
             self._counters["refused bucket count"] += 1
             return
-        buckets = repair.differing(self._store, theirs)
+        buckets = repair.differing_buckets(self._store, theirs)
         if not buckets:
             self._status.matching.add(peer)
             return
-        messages = repair.few_stamps(
+        messages = repair.stamp_messages_if_few(
             self._store,
             buckets,
             theirs.count,
@@ -148,7 +148,7 @@ class AntiEntropy:
 
     def send_wanted(self, peer: HostId, want: msg.Want) -> None:
         """Send a peer the records that it has asked for."""
-        for item in repair.wanted(self._store, want):
+        for item in repair.requested_records(self._store, want):
             self._sender.send_record([peer], item)
 
     # --- over TCP -------------------------------------------------------------------------------------------

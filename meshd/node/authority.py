@@ -23,8 +23,8 @@ from meshd.model import (
 )
 from meshd.state.store import Store
 from meshd.wire import proofs, rolls
-from meshd.wire.hostkeys import expulsion, signed
-from meshd.wire.rolls import Keys, Listed
+from meshd.wire.hostkeys import expulsion_text, verify_signature
+from meshd.wire.rolls import Keys, RollIndex
 
 NO_STAMP = bytes(proofs.STAMP_BYTES)
 """The stamp that matches no set of rolls. A stamp is the part of a signature that identifies the rolls that
@@ -47,7 +47,7 @@ class Trust(NamedTuple):
 
     def signed(self, signature: bytes, text: bytes) -> bool:
         """Return whether an operator signed ``text``."""
-        return any(signed(operator, signature, text) for operator in self.operators())
+        return any(verify_signature(operator, signature, text) for operator in self.operators())
 
 
 class Authority:
@@ -58,7 +58,7 @@ class Authority:
         self._trust = trust
         self._store = store
         self._signer = proofs.Signer(trust.secret)
-        self._heads: list[Listed] = []  # the rolls in force: those that no later roll replaces
+        self._current_rolls: list[RollIndex] = []  # the rolls in force: those that no later roll replaces
         self._admitted: dict[HostId, Keys] = {}  # hosts admitted since the latest roll
         self._signers = {self._signer.public}  # signing keys of the admitted hosts and of this host
         self.rolls: dict[bytes, Roll] = {}
@@ -71,27 +71,27 @@ class Authority:
         """
 
     # --- records signed by the operator ---------------------------------------------------------------------
-    def genuine(self, item: Item) -> bool:
+    def is_genuine(self, item: Item) -> bool:
         """Return False if a record is a roll or an expulsion and lacks a valid operator signature."""
         body, cluster = item.body, self._trust.cluster
         if isinstance(body, Roll):
             text = rolls.text(cluster, body.expelled, item.id)
             return item.id == rolls.roll_id(body) and self._trust.signed(body.signature, text)
         if isinstance(body, Forgotten) and item.version.incarnation:
-            text = expulsion(cluster, item.id, body.number)
+            text = expulsion_text(cluster, item.id, body.number)
             return item.version.incarnation == body.number and self._trust.signed(body.signature, text)
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record expels a host. The record must be stored, or have passed ``genuine``.
+        """Return whether a record expels a host. The record must be stored, or have passed ``is_genuine``.
 
-        ``genuine`` checks the operator's signature. That check is not repeated here, so replacing the
+        ``is_genuine`` checks the operator's signature. That check is not repeated here, so replacing the
         operator's key does not undo an expulsion.
         """
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
             return False
-        text = expulsion(self._trust.cluster, item.id, body.number)
+        text = expulsion_text(self._trust.cluster, item.id, body.number)
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
     def is_notice(self, body: Forgotten) -> bool:
@@ -113,47 +113,51 @@ class Authority:
             self.without = _hash(self.expelled)
         elif isinstance(body, Roll):
             self.rolls[item.id] = body
-        elif isinstance(body, Admission) and self._heads and self._admits(item):
+        elif isinstance(body, Admission) and self._current_rolls and self._admits(item):
             self._admitted[item.id] = Keys(body.key, body.signer)
             self._signers.add(body.signer)
 
     def review(self) -> None:
         """Recompute the members from all rolls and admissions. Call this after passing a roll to ``note``."""
-        listed = {roll_id: Listed(roll) for roll_id, roll in self.rolls.items()}
+        listed = {roll_id: RollIndex(roll) for roll_id, roll in self.rolls.items()}
         replaced = {roll_id for each in listed.values() for roll_id in each.replaces}
-        self._heads = [each for roll_id, each in listed.items() if roll_id not in replaced]
+        self._current_rolls = [each for roll_id, each in listed.items() if roll_id not in replaced]
         self.stamp = _hash(self.rolls)
         self._admitted, self._signers = {}, {self._signer.public}
         # A newly admitted host may have admitted others, so repeat until a pass finds no new member.
-        waiting = [item for item in self._store.all(Kind.ADMISSION) if self._heads and self._recent(item)]
+        waiting = [
+            item
+            for item in self._store.all(Kind.ADMISSION)
+            if self._current_rolls and self._is_after_rolls(item)
+        ]
         while found := [item for item in waiting if self._admits(item)]:
             for item in found:
                 self.note(item)
             waiting = [item for item in waiting if item.id not in self._admitted]
 
     # --- hosts ----------------------------------------------------------------------------------------------
-    def member(self, host: HostId) -> bool:
+    def is_member(self, host: HostId) -> bool:
         """Return whether a host is on all current rolls, was admitted after them, or is this host itself."""
-        return host == self._me or self.on_record(host)
+        return host == self._me or self.is_admitted(host)
 
-    def on_record(self, host: HostId) -> bool:
+    def is_admitted(self, host: HostId) -> bool:
         """Return whether a host is listed on all current rolls, or was admitted after them."""
-        return host in self._admitted or all(host in roll.hosts for roll in self._heads)
+        return host in self._admitted or all(host in roll.hosts for roll in self._current_rolls)
 
     def has_key(self, host: HostId, key: bytes) -> bool:
         """Return whether a host is a member with this host key."""
         if host in self._admitted:
             return self._admitted[host].key == key
-        return all(roll.has_key(host, key) for roll in self._heads)
+        return all(roll.has_key(host, key) for roll in self._current_rolls)
 
     def has_other_key(self, host: HostId, key: bytes) -> bool:
         """Return whether ``host`` is a member with a host key other than ``key``: a sign of an impostor."""
-        recorded = host != self._me and self.member(host) and not self.has_key(host, b"")
+        recorded = host != self._me and self.is_member(host) and not self.has_key(host, b"")
         return recorded and not self.has_key(host, key)
 
     def knows(self, host: HostId, facts: MemberFacts) -> bool:
         """Return whether a host is a member, and the public keys in its ``facts`` are trusted."""
-        return self.has_key(host, facts.key) and (not facts.signer or self._counts(facts.signer))
+        return self.has_key(host, facts.key) and (not facts.signer or self._is_trusted_signer(facts.signer))
 
     def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
         """Build the record that admits a host to the cluster.
@@ -162,17 +166,17 @@ class Authority:
         admissions, a record with the host's signing key has a higher version than a record without.
         """
         version = Version(2 * len(self.rolls) + bool(keys.signer), LATEST_MS - at_ms, self._me)
-        return self.vouch(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
+        return self.countersign(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
 
-    def _counts(self, signer: bytes) -> bool:
-        return signer in self._signers or all(roll.has_signer(signer) for roll in self._heads)
+    def _is_trusted_signer(self, signer: bytes) -> bool:
+        return signer in self._signers or all(roll.has_signer(signer) for roll in self._current_rolls)
 
-    def _recent(self, admission: Item) -> bool:
+    def _is_after_rolls(self, admission: Item) -> bool:
         return admission.version.incarnation >= 2 * len(self.rolls)
 
     def _admits(self, admission: Item) -> bool:
         author = proofs.author(admission)
-        return author is not None and author.stamp == self.stamp and self._counts(author.signer)
+        return author is not None and author.stamp == self.stamp and self._is_trusted_signer(author.signer)
 
     # --- records --------------------------------------------------------------------------------------------
     def sign(self, item: Item) -> Item:
@@ -181,29 +185,29 @@ class Authority:
             return item
         return self._signer.sign(item)
 
-    def vouch(self, item: Item, *, safe: bool = True) -> Item:
+    def countersign(self, item: Item, *, safe: bool = True) -> Item:
         """Sign a record that another host wrote. Pass ``safe=False`` if its sender may have been expelled."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
 
-    def stands(self, item: Item) -> bool:
+    def is_valid(self, item: Item) -> bool:
         """Return whether a record is valid under the current rolls."""
-        if not self._heads or not carries_authority(item) or self.is_expulsion(item):
+        if not self._current_rolls or not carries_authority(item) or self.is_expulsion(item):
             return True
         # An admission from before the latest roll has no effect, but is kept to show how the host joined.
         if isinstance(item.body, Admission):
-            return not self._recent(item) or self._admits(item)
+            return not self._is_after_rolls(item) or self._admits(item)
         author = proofs.author(item)
         if author is None or author.stamp not in (b"", self.stamp):
-            return self.listed(item)
+            return self.is_listed(item)
         return author.signer in self._signers or all(
-            roll.has_signer(author.signer) or roll.has_record(item) for roll in self._heads
+            roll.has_signer(author.signer) or roll.has_record(item) for roll in self._current_rolls
         )
 
-    def listed(self, item: Item) -> bool:
+    def is_listed(self, item: Item) -> bool:
         """Return whether all current rolls list this version of a record."""
-        return all(roll.has_record(item) for roll in self._heads)
+        return all(roll.has_record(item) for roll in self._current_rolls)
 
     def signed_items(self) -> Iterator[Item]:
         """Yield the stored records that need a signature."""
@@ -211,7 +215,7 @@ class Authority:
             yield from self._store.all(kind)
         yield from filter(carries_authority, self._store.all(Kind.GRANT))
 
-    def draw_up(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
+    def build_roll(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
         """Build the roll for an expulsion, for the operator to sign. Return None if it is too large."""
         signers = {keys.signer for keys in staying.values()}
 
@@ -225,7 +229,7 @@ class Authority:
             return author is None or bool(author.stamp) or author.signer not in signers
 
         records = [item for item in self.signed_items() if needs_listing(item)]
-        return rolls.make(expelled, salt, self.rolls, staying, records)
+        return rolls.build_roll(expelled, salt, self.rolls, staying, records)
 
 
 def _hash(ids: Iterable[bytes]) -> bytes:

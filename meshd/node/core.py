@@ -66,17 +66,17 @@ from meshd.node.freshness import Freshness
 from meshd.node.gate import Applicant, Gate
 from meshd.node.hello_schedule import HelloSchedule
 from meshd.node.key_exchange import KeyExchange
+from meshd.node.membership_guard import MembershipGuard
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
 from meshd.node.sender import Sender
-from meshd.node.survey import Survey
+from meshd.node.survey import ComparedPeers
 from meshd.node.sync import SyncSession
 from meshd.node.sync_status import SyncStatus
-from meshd.node.warden import Warden
 from meshd.state.store import Store
 from meshd.swim.core import Swim
 from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe, SwimEvent
-from meshd.swim.members import Member, State, obeyed
+from meshd.swim.members import Member, State, is_valid_claim
 from meshd.swim.outbox import drain
 from meshd.wire.codec import decode_messages, encode_message, is_probe
 from meshd.wire.errors import WireError
@@ -126,7 +126,7 @@ class Node:
         self._rng = rng
         self._entropy = entropy
         own = Address.unpack(facts.address, facts.port)
-        self.greetings = HelloSchedule(own, seeds, rng, now, self._send_hello, self._hello_unanswered)
+        self.hello_schedule = HelloSchedule(own, seeds, rng, now, self._send_hello, self._hello_unanswered)
         self._events: list[NodeEvent] = []
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
         self._path_mtu = PathMtu(rng, self._minimum_mtu)
@@ -145,25 +145,25 @@ class Node:
         )  # fmt: skip
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
-        self._sender = Sender(self.sealer, self.address_of, self.greetings.greet, self.counters, now)
+        self._sender = Sender(self.sealer, self.address_of, self.hello_schedule.greet, self.counters, now)
         self._broadcaster = Broadcaster(me, self._sender, rng)
         self._fetches = Fetches(store)
         self.sync_status = SyncStatus(self.swim, self.emit, now)
         self.ring = RingKeys(me, trust, keyring, entropy, now)
         self.authority = authority = Authority(me, trust, store)
         self.gate = gate = Gate(me, store, self.ring, authority)
-        self.survey = Survey(self._sync_with_member)
+        self.survey = ComparedPeers(self._sync_with_member)
         self.freshness = Freshness(me, store, self.survey, self.others, self.merge)
         self.anti_entropy = AntiEntropy(
             store, self._sender, self.sync_status, self.survey, self.freshness, self.address_of, self.emit,
             self.counters,
         )  # fmt: skip
         self.dismissal = Dismissal(self.swim, store, authority, self.survey, rng, self.emit, self._dismissed)
-        self.ring_talk = KeyExchange(
+        self.key_exchange = KeyExchange(
             self.ring, gate, authority, facts.key, rng, self._sender.send_datagram,
             lambda: self.swim.addresses, self._send_key_records, self.dismissal.confirms,
         )  # fmt: skip
-        self._warden = Warden(
+        self._warden = MembershipGuard(
             self, store, authority, gate, self.ring, self.swim, self.sealer, self.dismissal, self._sender,
             self.sync_status,
         )  # fmt: skip
@@ -173,12 +173,14 @@ class Node:
         self._warden.load(now)
         for item in self.store.all(Kind.HOST):
             self._note_underlay(item, now)
-        for item in sorted(map(self._warden.seen, self.store.all(Kind.MEMBER)), key=lambda item: item.id):
+        for item in sorted(
+            map(self._warden.effective_member_record, self.store.all(Kind.MEMBER)), key=lambda item: item.id
+        ):
             self.swim.load(item, now)
-            self.place(item, now)
+            self.update_peer(item, now)
         for item in self.store.all(Kind.RING_KEY):
-            self.ring_talk.told(item, None, now)
-        self._settle(now)
+            self.key_exchange.handle_key_record(item, None, now)
+        self._flush(now)
 
     # --- inputs ---------------------------------------------------------------------------------------------
     def receive(self, datagram: bytes, source: Address, now: float) -> None:
@@ -193,7 +195,7 @@ class Node:
         for datagram, source in datagrams:
             self._open(datagram, source, now)
             self._drain_swim(now)
-        self._settle(now)
+        self._flush(now)
 
     def _open(self, datagram: bytes, source: Address, now: float) -> None:
         try:
@@ -211,7 +213,7 @@ class Node:
         except WireError as error:
             self.counters[f"refused {error.reason}"] += 1
             if error.reason == "unknown-key":
-                self.ring_talk.unreadable(source, now)
+                self.key_exchange.note_unknown_key(source, now)
             if error.answer is not None:
                 self._sender.send_datagram(error.answer, source)
             return
@@ -221,9 +223,9 @@ class Node:
             case Greeted():
                 self._handshake_done(opened, source, now)
             case Who():
-                self.greetings.greet(source, now)
+                self.hello_schedule.greet(source, now)
             case Data():
-                self.swim.heard(opened.host, now)
+                self.swim.note_datagram(opened.host, now)
                 self.heard_at = now
                 for message in messages:
                     self.counters[type(message).__name__] += 1
@@ -235,43 +237,43 @@ class Node:
             self.swim.tick(now)
         if now >= self._path_mtu.deadline():
             self._path_mtu.tick(now)
-        self.greetings.tick(self.swim.members, now)
-        self.ring_talk.tick(self.swim.alive_ids(), now)
+        self.hello_schedule.tick(self.swim.members, now)
+        self.key_exchange.tick(self.swim.alive_ids(), now)
         for member in self.dismissal.tick(self.heard_at, now):
-            self.ring_talk.ask(member.id, now, member.address)
-        self._settle(now)
+            self.key_exchange.ask(member.id, now, member.address)
+        self._flush(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
         """Merge and broadcast this host's own new records, which must already be on disk."""
         for item in items:
-            self._take(self.authority.sign(item), None, now)
-        self._settle(now)
+            self._accept_record(self.authority.sign(item), None, now)
+        self._flush(now)
 
     def send(self, to: HostId, *messages: msg.Message, now: float) -> None:
         """Send messages to one host in this order, together in one datagram where they fit."""
         self._sender.send_messages(to, messages)
-        self._settle(now)
+        self._flush(now)
 
-    def underlay(self, mtu: int, now: float) -> None:
+    def set_underlay_mtu(self, mtu: int, now: float) -> None:
         """Set the underlay MTU, which is the upper limit for path MTU discovery."""
         self._path_mtu.underlay(mtu, now)
-        self._settle(now)
+        self._flush(now)
 
     def measure_paths(self, now: float) -> None:
         """Measure the path MTU to every live peer again, because the underlay may have changed."""
         self._path_mtu.measure(now)
-        self._settle(now)
+        self._flush(now)
 
     def measure_path(self, peer: HostId, now: float) -> None:
         """Measure the path MTU to one peer at once. Poll ``measuring`` for completion."""
         self._path_mtu.measure_first(peer, now)
-        self._settle(now)
+        self._flush(now)
 
     def measuring(self, peer: HostId) -> bool:
         """Return whether the path MTU to a peer is still being measured."""
         return self._path_mtu.measuring(peer)
 
-    def carries(self, peer: HostId) -> int:
+    def known_path_mtu(self, peer: HostId) -> int:
         """Return the largest packet size known so far to reach a host."""
         return self._path_mtu.carries(peer)
 
@@ -286,16 +288,16 @@ class Node:
             self.seen_at[peer] = seen
         self.swim.stream_pong(peer, nonce, now)
         self.anti_entropy.sync_with(peer, now)
-        self._settle(now)
+        self._flush(now)
 
     def move(self, address: Address, now: float) -> None:
         """Switch this host to ``address`` and announce it.
 
         Datagrams drained after this call must be sent from the new socket.
         """
-        self.greetings.own = address
+        self.hello_schedule.own = address
         self.swim.move(address, now)
-        self._settle(now)
+        self._flush(now)
 
     def renew(self, why: str, now: float) -> None:
         """Switch to a new session, as after a restart, and drop unsent datagrams.
@@ -307,26 +309,26 @@ class Node:
         self.anti_entropy.restart()
         self.sealer.renew(self._entropy(ID_BYTES))
         self._events.append(Renewed(why))
-        self.freshness.doubt(now)
-        self.greetings.restart(now)
-        self.greetings.join(self.swim.members, now)  # first, so that peers can decrypt the update
+        self.freshness.require_comparison(now)
+        self.hello_schedule.restart(now)
+        self.hello_schedule.join(self.swim.members, now)  # first, so that peers can decrypt the update
         self.swim.renew(self.sealer.session, now)
-        self._settle(now)
+        self._flush(now)
 
     def leave(self, now: float) -> None:
         """Leave the cluster permanently. All hosts remove this one from their members."""
         self.swim.leave(now)
-        self._settle(now)
+        self._flush(now)
 
     def restarting(self, now: float, duration_s: float) -> None:
         """Announce that this host will be back within ``duration_s``."""
         self.swim.restarting(now, duration_s)
-        self._settle(now)
+        self._flush(now)
 
     def take_fetched(self, item: Item, peer: HostId, now: float) -> None:
         """Merge a large record that the caller has fetched in response to a FetchWanted event."""
-        self._take(item, peer, now)
-        self._settle(now)
+        self._accept_record(item, peer, now)
+        self._flush(now)
 
     def sync_session(self, peer: HostId, now: Callable[[], float]) -> SyncSession:
         """Create this host's side of a sync (anti-entropy over TCP) with ``peer``.
@@ -341,15 +343,15 @@ class Node:
             for item in items:
                 count += 1
                 flood = self.anti_entropy.joined and count <= FLOOD_SYNC_MAX_ITEMS
-                self._take(item, source, at, flood=flood)
-            self._settle(at)
+                self._accept_record(item, source, at, flood=flood)
+            self._flush(at)
 
         return SyncSession(self.store, peer, take)
 
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
         """Record the outcome of the anti-entropy exchange over TCP that a SyncWanted event requested."""
         self.anti_entropy.sync_ended(peer, ok, now)
-        self._settle(now)
+        self._flush(now)
 
     def distrust(self, why: str, now: float) -> None:
         """Assume that this host has lost records, until its digest matches its peers' again (``in_sync``).
@@ -368,7 +370,7 @@ class Node:
         """Drain the MTU probes, which must be sent without fragmentation.
 
         A probe that exceeds the local interface's MTU counts as lost. No probes are produced until
-        ``underlay`` has been called.
+        ``set_underlay_mtu`` has been called.
         """
         return drain(self._sender.mtu_probes)
 
@@ -383,7 +385,7 @@ class Node:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
-        parts = (self.swim, self._sender.outbox, self.greetings, self._path_mtu, self.ring_talk)
+        parts = (self.swim, self._sender.outbox, self.hello_schedule, self._path_mtu, self.key_exchange)
         return min(self.dismissal.deadline, *(part.deadline() for part in parts))
 
     def address_of(self, host: HostId) -> Address | None:
@@ -396,17 +398,17 @@ class Node:
         present = (m for m in self.swim.members.values() if m.state != State.LEFT and m.id != self.me)
         return [member for member in present if self.store.get(Kind.FORGOTTEN, member.id) is None]
 
-    def unheard(self, now: float) -> list[Member]:
+    def uncompared_members(self, now: float) -> list[Member]:
         """Return the members whose records this host has not compared with its own since a host was removed.
 
         Also starts anti-entropy over TCP with those that are alive. This host must not take over a forgotten
         host's address blocks until the list is empty.
         """
-        return self.survey.ask(self.others(), now)
+        return self.survey.sync_missing(self.others(), now)
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
         """Replace the seeds: the configured addresses that this host contacts to find the cluster."""
-        self.greetings.seeds = tuple(seeds)
+        self.hello_schedule.seeds = tuple(seeds)
 
     def in_sync(self, now: float) -> bool:
         """Return whether this host may delete kernel objects that it has no record of (sync_status.py)."""
@@ -422,14 +424,14 @@ class Node:
 
     # --- greetings ------------------------------------------------------------------------------------------
     def _hello_unanswered(self, address: Address, now: float) -> None:
-        self.ring_talk.ask_at(address, now)
+        self.key_exchange.ask_at(address, now)
 
     def _send_hello(self, address: Address, now: float) -> None:
         self._sender.send_datagram(self.sealer.hello(now), address)
 
     def _handshake_done(self, greeted: Greeted, source: Address, now: float) -> None:
         """Handle a completed handshake. Sync with the peer if it is new, or if this host is still joining."""
-        self.greetings.answered(source)
+        self.hello_schedule.answered(source)
         if greeted.host == self.me:
             return
         self.heard_from[greeted.host] = source
@@ -446,21 +448,23 @@ class Node:
         The caller must save the keyring from the RingChanged event to disk before it commits the record.
         """
         item = self.ring.make(self.authority, now, wall_ms)
-        self._settle(now)
+        self._flush(now)
         return item
 
     def ring_key_due(self, now: float) -> bool:
         """Return whether this host should replace the ring key now, because an expelled host may have it."""
-        return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
+        return self.dismissal.record is None and self.key_exchange.rotation_due(
+            self.me, self.swim.alive_ids(), now
+        )
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
         """Send the ring key or a refusal to a host that wants to join with a token.
 
-        The caller must first commit the records that Gate.paperwork returns for that host.
+        The caller must first commit the records that Gate.admission_records returns for that host.
         """
-        self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
+        self.key_exchange.answer_applicant(applicant, source, now, wall_ms)
 
-    def refuses(self, host: HostId, key_id: int) -> str:
+    def why_refused(self, host: HostId, key_id: int) -> str:
         """Return why a host that uses the ring key ``key_id`` is rejected, or "" if it is accepted.
 
         Only known hosts may use a ring key from before the last rotation. An unknown host must have taken
@@ -470,17 +474,17 @@ class Node:
             return "expelled"
         if key_id == self.ring.key.id or self.ring.version == FOUNDING:
             return ""
-        return "former-key" if host not in self.swim.members or host in self.store.shut_out else ""
+        return "former-key" if host not in self.swim.members or host in self.store.excluded_hosts else ""
 
     def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
-        if reason := self.refuses(opened.host, key_id):
+        if reason := self.why_refused(opened.host, key_id):
             raise WireError(reason)
         if key_id == self.ring.key.id:
             self._warden.used_newest_key(opened, now)
 
     def _handle_key_exchange(self, datagram: bytes, source: Address, now: float) -> None:
         """Process a request for the ring key, or an answer to one. Raises WireError."""
-        reply = self.ring_talk.receive(datagram, source, now)
+        reply = self.key_exchange.receive(datagram, source, now)
         if reply is None:
             return
         if isinstance(reply, JoinAsked):
@@ -488,14 +492,14 @@ class Node:
         elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
             self.dismissal.cancel()
             # Switch to the new ring key first, so that it encrypts the HELLO that starts the handshake.
-            self._settle(now)
+            self._flush(now)
             self._send_hello(source, now)
         else:
             self._events.append(Refused())
             self.dismissal.refused(reply.answer, reply.host, now, self.wall_ms(now))
 
     def _send_key_records(self, host: HostId, had: Version) -> None:
-        for item in self.gate.briefing(had):
+        for item in self.gate.expulsion_records(had):
             self._sender.send_record([host], item)
 
     def _dismissed(self, record: Item, now: float) -> None:
@@ -505,7 +509,8 @@ class Node:
             self.sync_status.reset(now, in_sync=True)
         self.merge(record, None, now, flood=False)
 
-    # --- called by Warden, which also uses ``merge`` and ``place`` ------------------------------------------
+    # --- called by Warden, which also uses ``merge`` and ``update_peer``
+    # ------------------------------------------
     def emit(self, *events: NodeEvent) -> None:
         """Queue events for ``take_events``."""
         self._events += events
@@ -515,7 +520,7 @@ class Node:
         """Whether this host has joined its cluster, or is the cluster's first host."""
         if len(self.swim.members) > 1:
             return self.anti_entropy.joined
-        return {*self.greetings.seeds} <= {self.greetings.own}
+        return {*self.hello_schedule.seeds} <= {self.hello_schedule.own}
 
     def wall_ms(self, now: float) -> int:
         """Estimate the wall clock, in unix milliseconds."""
@@ -532,7 +537,7 @@ class Node:
         match message:
             case msg.News():
                 for item in message.items:
-                    self._take(item, sender, now)
+                    self._accept_record(item, sender, now)
             case msg.Announce():
                 missing = self._fetches.start(message.stamps, now)
                 if missing and (address := self.address_of(sender)) is not None:
@@ -557,17 +562,17 @@ class Node:
                 self._events.append(Received(sender, message))
 
     # --- records --------------------------------------------------------------------------------------------
-    def _take(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
+    def _accept_record(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Validate and merge one record. If it is new to this host and ``flood`` is set, gossip it on."""
-        if item.kind == Kind.MEMBER and not obeyed(item):
+        if item.kind == Kind.MEMBER and not is_valid_claim(item):
             # Do not store an invalid membership record: the host that it describes might be unable to refute
             # it.
             self.counters["refused wild claim"] += 1
             # Swim ignores the invalid record, but reports it with a WildClaim event.
             self.swim.observe(item, now)
             return
-        if self._warden.watches(item) and self.store.newer(item):
-            accepted = self._warden.judge(item, source, now)
+        if self._warden.must_validate(item) and self.store.is_newer(item):
+            accepted = self._warden.validate(item, source, now)
             if accepted is None:
                 return
             item = accepted
@@ -589,18 +594,18 @@ class Node:
         self.survey.note(item)
         if item.kind == Kind.MEMBER:
             # Admit the host first, so that its admission spreads ahead of its membership record.
-            self._warden.sponsor(item.id, now)
+            self._warden.admit_if_ready(item.id, now)
         if flood and item.kind < FIRST_LOCAL_KIND:
             self._broadcaster.queue(item, source)
         self._note_underlay(item, now)
-        if self._warden.watches(item):
-            self._warden.follow(item, now)
+        if self._warden.must_validate(item):
+            self._warden.apply_stored(item, now)
         if item.kind == Kind.RING_KEY:
-            self.ring_talk.told(item, source, now)
+            self.key_exchange.handle_key_record(item, source, now)
         if item.kind == Kind.MEMBER:
-            item = self._warden.seen(item)
-            self.place(item, now)
-            if item.id in self.swim.members or item.id not in self.store.shut_out:
+            item = self._warden.effective_member_record(item)
+            self.update_peer(item, now)
+            if item.id in self.swim.members or item.id not in self.store.excluded_hosts:
                 self.swim.observe(item, now)
             else:
                 # The host is new and not admitted. Track it without events, because its admission may follow.
@@ -619,15 +624,15 @@ class Node:
         donor = item.body.donor if isinstance(item.body, Grant) else None
         return self.me in (item.id, item.origin, donor)
 
-    def place(self, item: Item, now: float) -> None:
+    def update_peer(self, item: Item, now: float) -> None:
         """Update the gossip neighbours, current sessions and measured paths from a member record."""
         facts = item.body
         if not isinstance(facts, MemberFacts) or item.id == self.me:
             return
-        self.ring.know(item.id, facts.key)
+        self.ring.remember_public_key(item.id, facts.key)
         if item.version.counter == Rank.ALIVE:
             self._broadcaster.neighbours.add(item.id)
-            self.sealer.learn(item.id, facts.session)
+            self.sealer.set_session(item.id, facts.session)
             self._path_mtu.add(item.id, Address.unpack(facts.address, facts.port), now)
         else:
             # When a failed host is back, anti-entropy updates it.
@@ -637,13 +642,13 @@ class Node:
     def _note_underlay(self, item: Item, now: float) -> None:
         """Pass the underlay MTU from another host's record to path MTU discovery."""
         if isinstance(item.body, HostFacts) and item.id != self.me:
-            self._path_mtu.told(item.id, item.body.underlay_mtu, now)
+            self._path_mtu.set_peer_underlay(item.id, item.body.underlay_mtu, now)
 
     # --- draining -------------------------------------------------------------------------------------------
-    def _settle(self, now: float) -> None:
+    def _flush(self, now: float) -> None:
         """Do the work that follows every input: switch ring keys, forward new records and pack datagrams."""
         self.sync_status.check_recovered(now)
-        self.ring_talk.settle(now)
+        self.key_exchange.settle(now)
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary
             self.sealer.keyring = ring
@@ -664,7 +669,7 @@ class Node:
             if not (items or flood or sends or events):
                 break
             for item in items:
-                self._take(item, None, now)
+                self._accept_record(item, None, now)
             for claim, exclude in flood:
                 self._broadcaster.flood(claim, exclude)
             for host, message in sends:
@@ -672,18 +677,18 @@ class Node:
                 if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
                     # Start a handshake too. If both hosts have restarted, neither knows the other's session,
                     # so the ping cannot be encrypted.
-                    self.greetings.greet(member.address, now)
+                    self.hello_schedule.greet(member.address, now)
                 self._sender.outbox.urgent(host, encode_message(message))
             for event in events:
                 self._handle_swim_event(event, now)
 
     def _minimum_mtu(self, peer: HostId) -> int:
-        address = self.address_of(peer) or self.greetings.own
+        address = self.address_of(peer) or self.hello_schedule.own
         return MTU_MIN_V4 if len(address.packed) == 4 else MTU_MIN_V6
 
     def _handle_swim_event(self, event: SwimEvent, now: float) -> None:
         if not isinstance(event, DigestSeen):
-            self.greetings.hurry(now)
+            self.hello_schedule.advance_round(now)
         match event:
             case DigestSeen():
                 self.anti_entropy.compare_digest(event.peer, event.digest, now)

@@ -16,7 +16,7 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.model import Forgotten, HostId, Item, Kind, Rng, text_first
 from meshd.node.authority import Authority
 from meshd.node.ringkeys import FOUNDING
-from meshd.node.survey import Survey
+from meshd.node.survey import ComparedPeers
 from meshd.state.store import Store
 from meshd.swim.core import Swim
 from meshd.swim.members import Member, State
@@ -41,7 +41,7 @@ class Dismissal:
         swim: Swim,
         store: Store,
         authority: Authority,
-        survey: Survey,
+        survey: ComparedPeers,
         rng: Rng,
         report: Callable[[Alarm], None],
         accept: Callable[[Item, float], None],
@@ -56,7 +56,7 @@ class Dismissal:
         self._answers: dict[HostId, bool] = {}
         self._asked = False
 
-    def hear(self, record: Item, now: float) -> None:
+    def note_record(self, record: Item, now: float) -> None:
         """Note a record that says that this host was forgotten."""
         self._heard_at = now
         if self.record is None:
@@ -74,7 +74,7 @@ class Dismissal:
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
         if forgotten and by in members:
             told = Forgotten(members[me].facts.name, members[by].facts.name, wall_ms)
-            self.hear(Item(Kind.FORGOTTEN, me, FOUNDING, told), now)
+            self.note_record(Item(Kind.FORGOTTEN, me, FOUNDING, told), now)
         if (forgotten or answer == Answer.EXPELLED) and self.record is not None:
             self._answers[by] = answer != Answer.FORGOTTEN_UNCONFIRMED
             self._heard_at = now
@@ -86,7 +86,9 @@ class Dismissal:
         with all hosts that may know of an expulsion, including those that ``host`` has never met. Until then,
         each call starts syncs with them.
         """
-        return not self._survey.ask((member for member in self._witnesses() if member.id != host), now)
+        return not self._survey.sync_missing(
+            (member for member in self._witnesses() if member.id != host), now
+        )
 
     def cancel(self) -> None:
         """Discard the unconfirmed report that this host was forgotten. Peers will repeat a true report."""
@@ -116,7 +118,7 @@ class Dismissal:
         self._asked, self.deadline = True, now + ASK_EVERY_S
         # Keep asking two members: unless some member repeats that this host was forgotten, the report is
         # dropped after STALE_S.
-        again = self._some(witnesses, 2)
+        again = self._sample(witnesses, 2)
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
@@ -128,9 +130,9 @@ class Dismissal:
             "start meshd, and run meshctl join TOKEN with a new token"
         )
         self._report(FORGOTTEN(text, hint))
-        return [*dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again])]
+        return [*dict.fromkeys([*self._sample(missing, ASKED_AT_ONCE), *again])]
 
-    def _some(self, members: list[Member], most: int) -> list[Member]:
+    def _sample(self, members: list[Member], most: int) -> list[Member]:
         return self._rng.sample(members, min(len(members), most))
 
     def _clear(self) -> None:
@@ -149,6 +151,6 @@ class Dismissal:
             # A host without a signing key runs an earlier version of meshd, which does not answer.
             and member.facts.signer
             and member.id not in self._authority.expelled
-            and member.id not in self._store.shut_out
+            and member.id not in self._store.excluded_hosts
             and (member.state != State.LEFT or self._store.get(Kind.FORGOTTEN, member.id) is not None)
         ]

@@ -61,7 +61,7 @@ class RingChanged(msgspec.Struct, frozen=True):
 
 
 class JoinAsked(msgspec.Struct, frozen=True):
-    """A host asks to join with a token. Commit the records from Gate.paperwork, then call Node.admit."""
+    """A host asks to join with a token. Commit Gate.admission_records, then call Node.admit."""
 
     datagram: bytes
     source: Address

@@ -8,7 +8,7 @@ from meshd.model import Forgotten, HostFacts, HostId, Item, Kind, Rank, RingKeyF
 from meshd.node.core import Node
 from meshd.swim.members import Member, State
 from meshd.wire import rolls
-from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.hostkeys import expulsion_text, verify_signature
 from meshd.wire.rolls import Keys
 
 # The most former operator keys that a host keeps, which is all that HostFacts.former_operators can hold.
@@ -36,15 +36,15 @@ def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> l
     ]
 
 
-def draw_up(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:
+def build_roll(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:
     """Build the unsigned roll for an expulsion, or return None if the roll would not fit in a record."""
     keys = {
         member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled, without)
     }
-    return node.authority.draw_up(expelled, keys, salt)
+    return node.authority.build_roll(expelled, keys, salt)
 
 
-def number(node: Node, host: HostId) -> int:
+def expulsion_number(node: Node, host: HostId) -> int:
     """Return the serial number of a host's expulsion, or the next free number if it is not expelled yet."""
     expelled = node.authority.expelled
     if host in expelled:
@@ -70,7 +70,7 @@ def signed_by_operator(node: Node, cluster: bytes) -> Iterator[tuple[Item, bytes
     """Yield each expulsion and roll in force, with the text that the operator signs for it."""
     for item in node.store.all(Kind.FORGOTTEN):
         if item.id in node.authority.expelled and isinstance(item.body, Forgotten):
-            yield item, expulsion(cluster, item.id, item.body.number)
+            yield item, expulsion_text(cluster, item.id, item.body.number)
     for item in node.store.all(Kind.ROLL):
         if isinstance(item.body, Roll):
             yield item, rolls.text(cluster, item.body.expelled, item.id)
@@ -123,6 +123,6 @@ def _in_use(node: Node, cluster: bytes, key: bytes) -> bool:
     texts = [(getattr(item.body, "signature", b""), text) for item, text in signed_by_operator(node, cluster)]
     record = node.gate.record
     if record is not None and isinstance(record.body, RingKeyFacts):
-        text = expulsion(cluster, record.body.expelled, record.version.incarnation)
+        text = expulsion_text(cluster, record.body.expelled, record.version.incarnation)
         texts.append((record.body.signature, text))
-    return any(signed(key, signature, text) for signature, text in texts)
+    return any(verify_signature(key, signature, text) for signature, text in texts)

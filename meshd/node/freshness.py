@@ -11,7 +11,7 @@ listing itself among the hosts to compare with, which earlier versions ignore.
 from collections.abc import Callable
 
 from meshd.model import HostId, Item, Kind, Unchecked, Version
-from meshd.node.survey import Survey
+from meshd.node.survey import ComparedPeers
 from meshd.state.store import Store
 from meshd.swim.members import Member, State
 
@@ -31,17 +31,17 @@ class Freshness:
         self,
         me: HostId,
         store: Store,
-        survey: Survey,
+        survey: ComparedPeers,
         others: Callable[[], list[Member]],
         merge: Callable[[Item, HostId | None, float], None],
     ) -> None:
         self._me, self._store, self._survey, self._others, self._merge = me, store, survey, others, merge
         self._compared: set[HostId] = set()
 
-    def doubt(self, now: float) -> None:
+    def require_comparison(self, now: float) -> None:
         """Stop granting addresses until this host has compared its state with the members that it knows."""
         self._compared.clear()
-        if not self._former() and (others := self._others()):
+        if not self._earlier_members() and (others := self._others()):
             self._write((*(member.id for member in others), *self._own_entry()), now)
 
     @property
@@ -52,19 +52,19 @@ class Freshness:
     def start_empty(self, now: float) -> None:
         """Note that this host has started without records."""
         if not self.incomplete:
-            self._write((*self._listed(), self._me), now)
+            self._write((*self._hosts_to_compare(), self._me), now)
 
     def completed(self, now: float) -> None:
         """Note that this host has had all of its cluster's records."""
         if self.incomplete:
-            self._write(tuple(each for each in self._listed() if each != self._me), now)
+            self._write(tuple(each for each in self._hosts_to_compare() if each != self._me), now)
 
     def _own_entry(self) -> tuple[HostId, ...]:
-        return (self._me,) if self._me in self._listed() else ()
+        return (self._me,) if self._me in self._hosts_to_compare() else ()
 
     def compared(self, peer: HostId, now: float) -> None:
         """Note that this host has all of a peer's records. After enough such peers, it may grant again."""
-        if self._listed() != self._own_entry():
+        if self._hosts_to_compare() != self._own_entry():
             self._compared.add(peer)
             if not self._pending():
                 self._write(self._own_entry(), now)
@@ -72,22 +72,22 @@ class Freshness:
     def waiting_for(self, now: float) -> list[Member]:
         """Return the peers to compare state with before granting addresses, and start syncing with some."""
         pending = self._pending()
-        self._survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
+        self._survey.sync_missing([member for member in pending if member.state == State.ALIVE][:PEERS], now)
         return pending
 
     def _pending(self) -> list[Member]:
-        former = self._former()
+        former = self._earlier_members()
         missing = [member for member in former if member.id not in self._compared]
         done = len(former) - len(missing)
         enough = done >= PEERS or (done and all(member.state != State.ALIVE for member in missing))
         return [] if enough else missing
 
-    def _former(self) -> list[Member]:
+    def _earlier_members(self) -> list[Member]:
         """Return the current members that were already members when this host stopped granting addresses."""
-        listed = {*self._listed()}
+        listed = {*self._hosts_to_compare()}
         return [member for member in self._others() if member.id in listed] if listed else []
 
-    def _listed(self) -> tuple[HostId, ...]:
+    def _hosts_to_compare(self) -> tuple[HostId, ...]:
         body = self._store.body(Kind.UNCHECKED, self._me)
         return body.hosts if isinstance(body, Unchecked) else ()
 

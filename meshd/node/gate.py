@@ -11,7 +11,7 @@ from meshd.node.ringkeys import FOUNDING, RingKeys, check
 from meshd.state.store import Store
 from meshd.wire.errors import WireError
 from meshd.wire.header import PREFIX
-from meshd.wire.key_exchange import Answer, Question, asker_of, open_question
+from meshd.wire.key_exchange import Answer, KeyRequest, open_request, requester_of
 from meshd.wire.keys import RingKey
 from meshd.wire.rolls import Keys
 
@@ -27,7 +27,7 @@ class Applicant(NamedTuple):
     """A host that presents a join token to ask for the ring key."""
 
     host: HostId
-    question: Question
+    question: KeyRequest
     # The join token's INVITATION record; if the token is the ring key itself, a stand-in that is not stored.
     token: Item
 
@@ -54,7 +54,7 @@ class Gate:
             return Answer.EXPELLED
         if token is None and not authority.has_key(host, key):
             return Answer.NOT_ADMITTED
-        if token is not None and (ended := self.ended(token, now_ms, host)) is not None:
+        if token is not None and (ended := self.why_token_invalid(token, now_ms, host)) is not None:
             return ended
         if token is not None and (
             authority.has_other_key(host, key) or self._keys.public(host) not in (b"", key)
@@ -88,7 +88,7 @@ class Gate:
         recorded = record is None or getattr(record.body, "check", b"") == check(self._keys.key)
         return recorded and self._authority.complete
 
-    def briefing(self, had: Version) -> list[Item]:
+    def expulsion_records(self, had: Version) -> list[Item]:
         """Return the expulsion records to send along with the ring key to another host.
 
         ``had`` is the version of that host's previous ring key. That host needs the records before it can
@@ -114,7 +114,7 @@ class Gate:
         body = Invitation(key.id, key.secret, ring=check(key))
         return Item(Kind.INVITATION, token_key(key), FOUNDING, body)
 
-    def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
+    def why_token_invalid(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
         """Return why a token is no longer valid, or None.
 
         A ``host`` that the token has already admitted may ask again after the token has expired or is used
@@ -148,7 +148,7 @@ class Gate:
         for item in self._store.live(Kind.INVITATION):
             if isinstance(item.body, Invitation) and not item.body.ring:
                 valid = item.version.counter >= self._keys.version.counter
-                bound.append(amended(item, 0, ring=check(self._keys.key) if valid else b"ended"))
+                bound.append(next_token_record(item, 0, ring=check(self._keys.key) if valid else b"ended"))
         return bound
 
     def applicant(self, datagram: bytes, now: float) -> Applicant | None:
@@ -158,12 +158,12 @@ class Gate:
         for token in (*self._store.live(Kind.INVITATION), *shared):
             if isinstance(token.body, Invitation) and token.body.key_id == key_id:
                 try:
-                    return Applicant(asker_of(datagram), open_question(token.body.secret, datagram), token)
+                    return Applicant(requester_of(datagram), open_request(token.body.secret, datagram), token)
                 except WireError:
                     continue
         return None
 
-    def judge(self, applicant: Applicant, now_ms: int) -> Answer | None:
+    def applicant_refusal(self, applicant: Applicant, now_ms: int) -> Answer | None:
         """Return why an applicant is refused the ring key, or None if it gets the key.
 
         Uses the token's latest record, as the token may have been used or revoked since the request arrived.
@@ -172,18 +172,18 @@ class Gate:
         token = self._store.lookup(applicant.token.key) or applicant.token
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 
-    def paperwork(self, applicant: Applicant, now_ms: int) -> list[Item]:
+    def admission_records(self, applicant: Applicant, now_ms: int) -> list[Item]:
         """Return the records to write to disk before answering a host that joins with a token.
 
         The records note the token's use and admit the host. Storing them first ensures that a single-use
         token never admits two hosts. Raises NotCurrent if this host's ring key may be outdated.
         """
-        if self.judge(applicant, now_ms) is not None:
+        if self.applicant_refusal(applicant, now_ms) is not None:
             return []
         host, key = applicant.host, applicant.question.public
         records, token = [], self._store.lookup(applicant.token.key)
         if token is not None and host not in (admitted := invitation(token).admitted):
-            records.append(amended(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
+            records.append(next_token_record(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
         if self._store.get(Kind.ADMISSION, host) is None or not self._authority.has_key(host, key):
             name = "" if token is None else token_id(token)
             records.append(self._authority.admission(host, Keys(key, b""), self._me, now_ms, name))
@@ -207,7 +207,7 @@ def invitation(token: Item) -> Invitation:
     return token.body
 
 
-def amended(token: Item, now_ms: int, **changes: object) -> Item:
+def next_token_record(token: Item, now_ms: int, **changes: object) -> Item:
     """Return the next version of a token's record."""
     version = token.version._replace(counter=max(now_ms, token.version.counter + 1))
     body = msgspec.structs.replace(invitation(token), **changes)

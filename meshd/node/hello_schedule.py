@@ -55,7 +55,7 @@ class HelloSchedule:
         self._greeted_at.clear()
         self._first, self._join_at = True, now
 
-    def hurry(self, now: float) -> None:
+    def advance_round(self, now: float) -> None:
         """Bring the next round of handshake attempts forward, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 

@@ -14,7 +14,7 @@ from meshd.node.gate import Applicant, Gate, NotCurrent, invitation
 from meshd.node.ringkeys import QUESTION_S, Reply, RingKeys
 from meshd.wire.errors import WireError
 from meshd.wire.header import Type
-from meshd.wire.key_exchange import Answer, Question, asker_of
+from meshd.wire.key_exchange import Answer, KeyRequest, requester_of
 from meshd.wire.keys import RingKey
 from meshd.wire.rate import TokenBucket
 
@@ -45,11 +45,11 @@ class Refusal(NamedTuple):
     at: float
 
 
-class _Waiting(NamedTuple):
+class _PendingRequest(NamedTuple):
     """A member's request for the ring key that was verified, but has not been answered yet."""
 
     key: bytes
-    question: Question
+    question: KeyRequest
     source: Address
     at: float
 
@@ -81,21 +81,21 @@ class KeyExchange:
         self._rng = rng
         self._send = send
         self._addresses = addresses
-        self._brief = brief
+        self._send_records = brief
         self._confirms = confirms
-        self._questions = TokenBucket(QUESTIONS_PER_S)
-        self._unreadable = TokenBucket(UNREADABLE_PER_S)
-        self._waiting: dict[HostId, _Waiting] = {}
+        self._request_limit = TokenBucket(QUESTIONS_PER_S)
+        self._unknown_key_limit = TokenBucket(UNREADABLE_PER_S)
+        self._waiting: dict[HostId, _PendingRequest] = {}
         self._due_since = math.inf
         # Hashes of the expulsions and of the rolls that this host knew when its ring key was last up to date.
         self._basis: tuple[bytes, bytes] | None = None
-        self._safe: list[RingKey] = []  # ring keys that no expelled host can have, the newest last
+        self._safe_keys: list[RingKey] = []  # ring keys that no expelled host can have, the newest last
         self._offer: tuple[RingKey, Sequence[Address]] | None = None
         self._offer_at = math.inf
         self._offers = 0
         self._token: RingKey | None = None  # replaces the token that this host started with
         self.refusal: Refusal | None = None
-        self.last_unreadable = Address("", 0), -math.inf
+        self.last_unknown_key = Address("", 0), -math.inf
         """The source address and time of the latest datagram that was encrypted with an unknown ring key."""
 
     def deadline(self) -> float:
@@ -109,13 +109,13 @@ class KeyExchange:
         None.
         """
         if datagram[1] == Type.KEY_GIVE:
-            return self._answered(datagram, now)
-        if not self._questions.take(now):
+            return self._handle_answer(datagram, now)
+        if not self._request_limit.take(now):
             raise WireError("rate-limited")
-        host = asker_of(datagram)
+        host = requester_of(datagram)
         if datagram[1] == Type.JOIN_ASK:
             return JoinAsked(datagram, source)
-        self._answer(host, _Waiting(*self._keys.read_question(host, datagram), source, now), now)
+        self._answer(host, _PendingRequest(*self._keys.read_request(host, datagram), source, now), now)
         return None
 
     def settle(self, now: float) -> None:
@@ -124,7 +124,7 @@ class KeyExchange:
         Also stops accepting former ring keys that an expelled host may have. Call this after every input.
         """
         basis = self._authority.without, self._authority.stamp
-        known = basis == self._basis and self._safe[-1] == self._keys.key
+        known = basis == self._basis and self._safe_keys[-1] == self._keys.key
         if (known and not self._waiting) or not self._gate.current:
             return
         if not known:
@@ -138,15 +138,18 @@ class KeyExchange:
         """Stop accepting the former keys that an expelled host may have."""
         read = self._keys.ring(now).keys
         if self._basis is None or not self._authority.expelled:
-            self._safe = [*read]
+            self._safe_keys = [*read]
         elif basis != self._basis:
-            self._safe = []
-        self._safe = [*(key for key in self._safe if key in read and key != self._keys.key), self._keys.key]
+            self._safe_keys = []
+        self._safe_keys = [
+            *(key for key in self._safe_keys if key in read and key != self._keys.key),
+            self._keys.key,
+        ]
         self._basis = basis
-        self._keys.keep_only(self._safe)
+        self._keys.keep_only(self._safe_keys)
 
     # --- answering ------------------------------------------------------------------------------------------
-    def _answer(self, host: HostId, asked: _Waiting, now: float) -> None:
+    def _answer(self, host: HostId, asked: _PendingRequest, now: float) -> None:
         """Answer a member's request with the ring key or a refusal, or ask the member for its newer key.
 
         If this host's ring key may be outdated, the request is queued instead of answered. A member in good
@@ -171,21 +174,21 @@ class KeyExchange:
                 refusal = Answer.FORGOTTEN_UNCONFIRMED
             self._send(self._keys.answer(asked.key, asked.question, refusal, now), asked.source)
             if refusal is None:
-                self._brief(host, theirs)
+                self._send_records(host, theirs)
 
     def answer_applicant(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
         """Send the ring key or a refusal to a host that has presented a join token."""
         try:
-            refusal = self._gate.judge(applicant, wall_ms)
+            refusal = self._gate.applicant_refusal(applicant, wall_ms)
         except NotCurrent:
             return  # this host's ring key may be outdated; the joining host will ask again
         if refusal is None:
-            self._keys.know(applicant.host, applicant.question.public)
+            self._keys.remember_public_key(applicant.host, applicant.question.public)
         secret = invitation(applicant.token).secret
         self._send(self._keys.answer(secret, applicant.question, refusal, now), source)
 
     # --- asking ---------------------------------------------------------------------------------------------
-    def _answered(self, datagram: bytes, now: float) -> Reply | None:
+    def _handle_answer(self, datagram: bytes, now: float) -> Reply | None:
         reply = self._keys.answered(datagram, now)
         if reply is None:
             return None
@@ -197,17 +200,19 @@ class KeyExchange:
             self._token = None
         return reply
 
-    def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
+    def rejoin_with_token(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
         """Rejoin the cluster: keep requesting the ring key with the join ``token`` until a host answers."""
         if token not in self._keys.ring(now).keys:
             if token != self._token:  # a late refusal of the previous token must not count for this one
-                self._keys.forget_questions()
+                self._keys.cancel_requests()
             self._token, self.refusal = token, None
             self._offer, self._offer_at, self._offers = (token, addresses), now, 0
 
-    def told(self, item: Item, source: HostId | None, now: float) -> None:
+    def handle_key_record(self, item: Item, source: HostId | None, now: float) -> None:
         """Process the record that announces a ring key. If this host lacks the key, ask the sender for it."""
-        lacks = isinstance(item.body, RingKeyFacts) and self._keys.told(item.version, item.body, now)
+        lacks = isinstance(item.body, RingKeyFacts) and self._keys.note_key_record(
+            item.version, item.body, now
+        )
         if lacks and source is not None:
             self.ask(source, now)
 
@@ -225,10 +230,10 @@ class KeyExchange:
             for address in addresses:
                 self._send(self._keys.ask_to_join(token, self._public, now), address)
 
-    def unreadable(self, source: Address, now: float) -> None:
+    def note_unknown_key(self, source: Address, now: float) -> None:
         """Note a datagram that was encrypted with an unknown ring key, and ask its sender for that key."""
-        self.last_unreadable = source, now
-        if self._unreadable.take(now):
+        self.last_unknown_key = source, now
+        if self._unknown_key_limit.take(now):
             self.ask_at(source, now)
 
     def ask_at(self, address: Address, now: float) -> None:
@@ -250,7 +255,7 @@ class KeyExchange:
         if address is not None and (question := self._keys.ask(host, now)) is not None:
             self._send(question, address)
 
-    def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
+    def rotation_due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
         """Return whether ``me`` should replace the ring key because an expelled host may have it.
 
         That happens after expulsions on both sides of a partition, for example. Hosts wait for different
@@ -266,7 +271,7 @@ class KeyExchange:
             # example because the expelled host made the key. Lower the version, so that another ring key can
             # replace this key.
             if waited_s >= LOST_AFTER_S:
-                self._keys.give_way()
+                self._keys.lower_version()
             return False
         wait_s = LOST_AFTER_S if self._gate.record_is_current else DUE_AFTER_S
         return waited_s >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

@@ -125,14 +125,18 @@ class PathMtu:
     def __init__(self, rng: Rng, floor: Callable[[HostId], int]) -> None:
         self._rng = rng
         self._floor = floor
-        self._mine = 0
-        self._theirs: dict[HostId, int] = {}  # the underlay MTU that each host publishes, alive or not
+        self._own_underlay_mtu = 0
+        self._peer_underlay_mtu: dict[
+            HostId, int
+        ] = {}  # the underlay MTU that each host publishes, alive or not
         self._peers: dict[HostId, Address] = {}
-        self._soon: dict[HostId, None] = {}  # peers to measure next, ahead of the periodic measurements
-        self._turns: deque[HostId] = deque()
+        self._priority_peers: dict[
+            HostId, None
+        ] = {}  # peers to measure next, ahead of the periodic measurements
+        self._periodic_queue: deque[HostId] = deque()
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
-        self._narrow: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
+        self._recheck_at: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
         self.paths: dict[HostId, Path] = {}
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []
@@ -140,24 +144,24 @@ class PathMtu:
     # --- inputs ---------------------------------------------------------------------------------------------
     def underlay(self, mtu: int, now: float) -> None:
         """Set this host's underlay MTU, and measure all paths again if it has changed."""
-        if mtu != self._mine:
-            self._mine = mtu
+        if mtu != self._own_underlay_mtu:
+            self._own_underlay_mtu = mtu
             self.measure(now)
 
     def measure(self, now: float) -> None:
         """Measure all paths again."""
         for peer in self._peers:
-            self._hurry(peer, now)
+            self._prioritise(peer, now)
 
     def measure_first(self, peer: HostId, now: float) -> None:
         """Measure one path at once, if its host is alive."""
         if peer in self._peers:
-            self._hurry(peer, now)
-            self._soon = {peer: None, **self._soon}
+            self._prioritise(peer, now)
+            self._priority_peers = {peer: None, **self._priority_peers}
 
     def measuring(self, peer: HostId) -> bool:
         """Return whether a path is being measured, or about to be."""
-        return peer in self._soon or peer in self._rounds
+        return peer in self._priority_peers or peer in self._rounds
 
     def carries(self, peer: HostId) -> int:
         """Return the largest packet size known to reach ``peer``, even during a measurement; 0 if unknown."""
@@ -166,29 +170,29 @@ class PathMtu:
             return found.carried
         return known.mtu if known is not None else 0
 
-    def told(self, host: HostId, mtu: int, now: float) -> None:
+    def set_peer_underlay(self, host: HostId, mtu: int, now: float) -> None:
         """Set another host's underlay MTU. 0 means unknown."""
-        if self._theirs.get(host, 0) != mtu:
-            self._theirs[host] = mtu
+        if self._peer_underlay_mtu.get(host, 0) != mtu:
+            self._peer_underlay_mtu[host] = mtu
             if host in self._peers:
-                self._hurry(host, now + self._stagger())
+                self._prioritise(host, now + self._stagger())
 
     def add(self, peer: HostId, address: Address, now: float) -> None:
         """Measure the path to a live peer soon, if it is new or has moved."""
         if peer not in self._peers:
-            self._turns.append(peer)
+            self._periodic_queue.append(peer)
         if self._peers.get(peer) != address:
             self._peers[peer] = address
-            self._hurry(peer, now + self._stagger())
+            self._prioritise(peer, now + self._stagger())
 
     def remove(self, peer: HostId) -> None:
         """Forget the path to a peer that is not alive any more."""
         if peer in self._peers:
             del self._peers[peer]
-            self._turns.remove(peer)
-            self._soon.pop(peer, None)
+            self._periodic_queue.remove(peer)
+            self._priority_peers.pop(peer, None)
             self._rounds.pop(peer, None)
-            self._narrow.pop(peer, None)
+            self._recheck_at.pop(peer, None)
             if self.paths.pop(peer, None) is not None:
                 self._changed.append(peer)
 
@@ -196,7 +200,7 @@ class PathMtu:
         """Process the answer to a probe, if it is still expected."""
         found = self._rounds.get(peer)
         if found is not None and found.nonce == nonce:
-            self._go_on(peer, found, found.answered(), now)
+            self._continue_round(peer, found, found.answered(), now)
 
     def tick(self, now: float) -> None:
         """Handle timeouts, and start the measurements that are due."""
@@ -205,16 +209,18 @@ class PathMtu:
                 if found.left:
                     self._probe(peer, found, now)
                 else:
-                    self._go_on(peer, found, found.unanswered(), now, lost=True)
-        for peer in [peer for peer, at in self._narrow.items() if now >= at]:
-            self._hurry(peer, now)
+                    self._continue_round(peer, found, found.unanswered(), now, lost=True)
+        for peer in [peer for peer, at in self._recheck_at.items() if now >= at]:
+            self._prioritise(peer, now)
         if now >= self._next_at:
             self._begin(now)
 
     # --- outputs --------------------------------------------------------------------------------------------
     def deadline(self) -> float:
         """When ``tick`` is to be called next."""
-        return min([self._next_at, *self._narrow.values(), *(found.until for found in self._rounds.values())])
+        return min(
+            [self._next_at, *self._recheck_at.values(), *(found.until for found in self._rounds.values())]
+        )
 
     def take_probes(self) -> list[Probe]:
         """Drain the probes to send."""
@@ -230,11 +236,11 @@ class PathMtu:
         excess = len(self._peers) - PROBED_AT_ONCE
         return self._rng.random() * excess * MTU_PROBE_GAP_S if excess > 0 else 0.0
 
-    def _hurry(self, peer: HostId, now: float) -> None:
-        self._soon[peer] = None
+    def _prioritise(self, peer: HostId, now: float) -> None:
+        self._priority_peers[peer] = None
         self._rounds.pop(peer, None)
-        self._narrow.pop(peer, None)
-        if self._mine:
+        self._recheck_at.pop(peer, None)
+        if self._own_underlay_mtu:
             self._next_at = min(self._next_at, now + MTU_PROBE_GAP_S)
 
     def _begin(self, now: float) -> None:
@@ -242,20 +248,27 @@ class PathMtu:
 
         Each path has a turn once per WIDE_AGAIN_S, or less often in a large cluster (TURN_MIN_S).
         """
-        if self._soon:
-            peer = next(iter(self._soon))
-            del self._soon[peer]
-        elif self._turns:
-            peer = self._turns[0]
-            self._turns.rotate(-1)
+        if self._priority_peers:
+            peer = next(iter(self._priority_peers))
+            del self._priority_peers[peer]
+        elif self._periodic_queue:
+            peer = self._periodic_queue[0]
+            self._periodic_queue.rotate(-1)
         else:
             self._next_at = float("inf")
             return
-        pause = MTU_PROBE_GAP_S if self._soon else max(WIDE_AGAIN_S / len(self._turns), TURN_MIN_S)
+        pause = (
+            MTU_PROBE_GAP_S
+            if self._priority_peers
+            else max(WIDE_AGAIN_S / len(self._periodic_queue), TURN_MIN_S)
+        )
         self._next_at = now + max(MTU_PROBE_GAP_S, pause)
-        self._narrow.pop(peer, None)
+        self._recheck_at.pop(peer, None)
         if peer not in self._rounds:
-            target, floor = min(self._mine, self._theirs.get(peer) or self._mine), self._floor(peer)
+            target, floor = (
+                min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu),
+                self._floor(peer),
+            )
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0
                 self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)
@@ -267,7 +280,7 @@ class PathMtu:
         found.until = now + MTU_PROBE_TIMEOUT_S
         self._probes.append(Probe(peer, found.nonce, found.size, found.fragmented))
 
-    def _go_on(
+    def _continue_round(
         self, peer: HostId, found: _Round, result: int | None, now: float, *, lost: bool = False
     ) -> None:
         if result is None:
@@ -275,7 +288,7 @@ class PathMtu:
             return
         del self._rounds[peer]
         if result != found.target:
-            self._narrow[peer] = now + NARROW_AGAIN_S
+            self._recheck_at[peer] = now + NARROW_AGAIN_S
         path = Path(peer, result, found.target, not lost if found.fragmented else None)
         if result and self.paths.get(peer) != path:
             self.paths[peer] = path

@@ -15,7 +15,7 @@ from meshd.model import HostId, Item, Kind, Rank
 from meshd.swim.members import PARTICIPATES, Member
 
 
-class Survey:
+class ComparedPeers:
     """Tracks the peers that this host has compared its state with.
 
     ``sync`` starts a sync with a member, or returns False if too many syncs are open.
@@ -53,7 +53,7 @@ class Survey:
         self._begun.discard(peer)
         self._continue(now)
 
-    def ask(self, members: Iterable[Member], now: float) -> list[Member]:
+    def sync_missing(self, members: Iterable[Member], now: float) -> list[Member]:
         """Return the ``members`` that this host has not compared state with, and sync with the live ones."""
         missing = [member for member in members if member.id not in self._compared]
         self._queue = [*dict.fromkeys([*self._queue, *missing])]

@@ -72,7 +72,7 @@ class SyncSession:
                     self._phase = "buckets"
                     yield self._greeting()
             case "buckets", Buckets() if message.count == self._count:
-                self._differing |= dict.fromkeys(repair.differing(self._store, message))
+                self._differing |= dict.fromkeys(repair.differing_buckets(self._store, message))
             case "buckets", Done():
                 self._phase = "items"
                 yield from repair.stamp_messages(self._store, self._differing, self._count, _STAMPS_PER_PAGE)
@@ -90,7 +90,7 @@ class SyncSession:
                 self.received += len(message.items)
                 self._take(message.items, self._peer)
             case "items", Want() if not self._opener:
-                self._send |= {item.key: item for item in repair.wanted(self._store, message)}
+                self._send |= {item.key: item for item in repair.requested_records(self._store, message)}
             case "items", Done():
                 self.finished = True
                 if not self._opener:

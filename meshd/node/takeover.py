@@ -27,8 +27,8 @@ def inherited(
 def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item]:
     """Return the records by which this host takes over the blocks that it inherits from forgotten hosts.
 
-    Commit them only if ``Node.unheard`` is empty. If `meshctl forget` ran on another host, that host may turn
-    out to be expelled, so each grant comes with a TAKEOVER record that allows it to be undone.
+    Commit them only if ``Node.uncompared_members`` is empty. If `meshctl forget` ran on another host, that
+    host may turn out to be expelled, so each grant comes with a TAKEOVER record that allows it to be undone.
     """
     forgotten = {item.id: item for item in node.store.all(Kind.FORGOTTEN)}
     records: list[Item] = []

@@ -61,7 +61,7 @@ class Slot(NamedTuple):
     handle: int
 
 
-class Barred(NamedTuple):
+class GuardedDirection(NamedTuple):
     """One direction of an endpoint that is behind the barrier. Only egress has ``bridge`` and ``mac``."""
 
     port: str
@@ -70,37 +70,41 @@ class Barred(NamedTuple):
     pod: bool = False  # a NetworkPolicy isolates the endpoint, and not meshd's own policy
 
 
-def barred_by(element: Element) -> Barred:
+def guarded_by_element(element: Element) -> GuardedDirection:
     """Decode an element of one of ALL_SETS."""
     port, *rest = key_fields(element, ALL_SETS)
     bridge, mac = (_name(rest[0]), rest[1]) if rest else ("", b"")
-    return Barred(_name(port), bridge, mac, element.set in POD_SETS)
+    return GuardedDirection(_name(port), bridge, mac, element.set in POD_SETS)
 
 
-def barred_in(filters: Mapping[Slot, bytes], links: Mapping[str, Link]) -> set[Barred]:
+def guarded_in_filters(filters: Mapping[Slot, bytes], links: Mapping[str, Link]) -> set[GuardedDirection]:
     """Return the endpoints that the filters of an earlier run of the daemon protect."""
     found = set()
     for slot, program in filters.items():
         pod = slot.handle > _FOR_PODS
         kind = slot.handle - pod * _FOR_PODS
         if kind == RECEIVER:
-            found.add(Barred(slot.device, pod=pod))
+            found.add(GuardedDirection(slot.device, pod=pod))
         elif kind == OWN_MAC and (mac := _mac_in(program)) and (bridge := links[slot.device].master):
-            found.add(Barred(slot.device, bridge, mac, pod))
+            found.add(GuardedDirection(slot.device, bridge, mac, pod))
     return found
 
 
-def wanted(barred: Iterable[Barred], links: Mapping[str, Link]) -> dict[Slot, bytes]:
+def wanted(barred: Iterable[GuardedDirection], links: Mapping[str, Link]) -> dict[Slot, bytes]:
     """Return the filters for those of meshd's devices that exist."""
     filters: dict[Slot, bytes] = {}
     macs: dict[tuple[str, bool], set[bytes]] = {}
     for each in barred:
         if each.mac:
             macs.setdefault((each.bridge, each.pod), set()).add(each.mac)
-            filters[Slot(each.port, "ingress", OWN_MAC + each.pod * _FOR_PODS)] = _own_mac(each.mac)
+            filters[Slot(each.port, "ingress", OWN_MAC + each.pod * _FOR_PODS)] = _source_mac_program(
+                each.mac
+            )
         else:
             filters[Slot(each.port, "egress", RECEIVER + each.pod * _FOR_PODS)] = _RECEIVERS[each.pod]
-    programs = {key: _senders(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()}
+    programs = {
+        key: _drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
+    }
     for name, link in links.items() if programs else ():
         for pod in (False, True):
             if program := programs.get((name, pod)):
@@ -133,7 +137,7 @@ PASS = _op(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
 _DROP = _op(_RETURN, 2)  # TC_ACT_SHOT
 
 
-def _unless_judged(bit: int) -> list[bytes]:
+def _pass_if_marked(bit: int) -> list[bytes]:
     return [_op(_LOAD32, _MARK), _op(_IF_BITS, bit, 0, 1), PASS]
 
 
@@ -153,16 +157,16 @@ _ONLY_DISCOVERY = [
     _DROP,
     PASS,
 ]
-_RECEIVERS = [b"".join(_unless_judged(bit) + _ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
+_RECEIVERS = [b"".join(_pass_if_marked(bit) + _ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
 
 
-def _halves(mac: bytes) -> tuple[int, int]:
+def _mac_halves(mac: bytes) -> tuple[int, int]:
     """Return a MAC's last four bytes and its first two as numbers."""
     return int.from_bytes(mac[2:], "big"), int.from_bytes(mac[:2], "big")
 
 
-def _own_mac(mac: bytes) -> bytes:
-    low, high = _halves(mac)
+def _source_mac_program(mac: bytes) -> bytes:
+    low, high = _mac_halves(mac)
     return b"".join([
         _op(_LOAD32, _SOURCE + 2), _op(_IF_EQUAL, low, 0, 4),
         _op(_LOAD16, _SOURCE), _op(_IF_EQUAL, high, 0, 2),
@@ -172,19 +176,19 @@ def _own_mac(mac: bytes) -> bytes:
 
 
 def _mac_in(program: bytes) -> bytes:
-    """Return the MAC for which ``_own_mac`` made a program, or b"" if the program is another one."""
+    """Return the MAC for which ``_source_mac_program`` made a program, or b"" for any other."""
     operands = [operand for *_, operand in INSTRUCTION.iter_unpack(program)] + [0] * 4
     mac = operands[3].to_bytes(4, "big")[2:] + operands[1].to_bytes(4, "big")
-    return mac if _own_mac(mac) == program else b""
+    return mac if _source_mac_program(mac) == program else b""
 
 
-def _senders(macs: Iterable[bytes], bit: int) -> bytes:
+def _drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
     """Return the program that drops the frames from ``macs`` whose mark lacks ``bit``."""
     highs: dict[int, list[int]] = {}
-    for low, high in sorted(map(_halves, macs)):
+    for low, high in sorted(map(_mac_halves, macs)):
         highs.setdefault(low, []).append(high)
     load = [_op(_LOAD16, _SOURCE), _op(_TO_X), _op(_LOAD32, _SOURCE + 2)]
-    return b"".join(_unless_judged(bit) + load + _search([*highs.items()], 0) + _ONLY_DISCOVERY)
+    return b"".join(_pass_if_marked(bit) + load + _search([*highs.items()], 0) + _ONLY_DISCOVERY)
 
 
 def _search(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:

@@ -87,7 +87,9 @@ def desired(view: View) -> objects.Kernel:
 
 def desired_parts(view: View) -> dict[NetworkId, Part]:
     """Return each network's desired state, also for networks whose own record is missing."""
-    members: dict[NetworkId, Members] = {network: {} for network in (*view.networks, *view.kept)}
+    members: dict[NetworkId, Members] = {
+        network: {} for network in (*view.networks, *view.unrecorded_networks)
+    }
     for id_, endpoint in view.endpoints.items():
         members.setdefault(endpoint.network, {})[id_] = endpoint
     members.update((bridge, {}) for bridge in view.bridges)
@@ -134,7 +136,7 @@ def member_elements(view: View) -> Elements:
     return firewall.member_elements(facts.vtep for facts in view.hosts.values())
 
 
-def outward(here: Iterable[Network], version: int) -> Iterator[str]:
+def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:
     """Yield the names of the networks in ``here`` that need external access over IP ``version`` 4 or 6."""
     return (
         network.name
@@ -163,8 +165,8 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     network = view.networks.get(network_id)
     local = sorted(id_ for id_, of in members.items() if of.host == view.me)
     if network is None:
-        used = local or network_id in view.kept
-        return _unknown(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
+        used = local or network_id in view.unrecorded_networks
+        return _part_without_record(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
     overlay = network.driver == "overlay"
     if network.driver in objects.CONTAINER_DEVICE_KINDS:
         _container_devices(part, view, local, network)
@@ -174,20 +176,20 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     if network.driver not in BRIDGED_DRIVERS or (overlay and not local and not view.served.get(network_id)):
         return part
     if overlay and view.me not in view.hosts:
-        return _unknown(view, network_id, local, WHY_ME_UNKNOWN)
-    part.broadcast, part.served = overlay and network.broadcast, network_id in view.served
+        return _part_without_record(view, network_id, local, WHY_ME_UNKNOWN)
+    part.broadcast, part.has_services = overlay and network.broadcast, network_id in view.served
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
         add_end(part, view, id_, view.endpoints[id_], network)
     part.devices = devices(view, part, network)
-    for share in (part.devices, *part.ends.values()):
+    for share in (part.devices, *part.local_objects.values()):
         kernels.join(part.kernel, share)
     links, host = part.kernel.links, names.host(network_id)
     if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
         links[host] = msgspec.structs.replace(links[host], localnet=True)
     if overlay:
         add_remotes(part, view, members)
-    if part.served:
+    if part.has_services:
         _services(part, view, network)
     return part
 
@@ -207,7 +209,7 @@ def _services(part: Part, view: View, network: Network) -> None:
     )
 
 
-def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
+def _part_without_record(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
     """Return the desired state of a network if the network's record or this host's record is missing.
 
     The network is reported, and its existing kernel objects are kept (changes/kernelcache.py).
@@ -228,13 +230,13 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
         attachment = view.attachments.get(id_)
         if attachment is not None and attachment.netns_cookie == HOST_NETNS:
             here = [view.endpoints[other] for other in local if other != id_]
-            _shim(part, view, network, id_, attachment.parent, here)
+            _add_host_access_device(part, view, network, id_, attachment.parent, here)
         elif attachment is not None:
             name, mark = attachment.host_if, names.container_device_alias(view.cluster, part.id, id_)
             part.kernel.links[name] = objects.container_device(name, network.driver, mark)
 
 
-def _shim(
+def _add_host_access_device(
     part: Part, view: View, network: Network, id_: EndpointId, parent: str, others: Iterable[Endpoint]
 ) -> None:
     """Add the macvlan or ipvlan device that connects the host itself to a network (--host-access).
@@ -283,7 +285,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     packet sent through the bridge would have the gateway address as its source. Every host has that address,
     so a remote container's reply would go to the container's own host.
     """
-    kernel, network_id, host = objects.Kernel(), part.id, bool(part.own)
+    kernel, network_id, host = objects.Kernel(), part.id, bool(part.host_access)
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
     bridge, mac = part.bridge, names.gateway_mac(network_id)
     netfilter = is_kubernetes(network) and view.bridge_netfilter
@@ -333,10 +335,10 @@ def _tunnel_port(network: Network) -> objects.Port:
 
 def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
     """Compute a local endpoint's kernel objects, store them in ``part.ends``, and return them."""
-    part.ends[id_] = end = host_end(view, id_, endpoint, network)
+    part.local_objects[id_] = end = host_end(view, id_, endpoint, network)
     attachment = view.attachments.get(id_)
     if attachment is not None and attachment.netns_cookie == HOST_NETNS:
-        part.own.add(id_)
+        part.host_access.add(id_)
     if attachment is not None and endpoint.published:
         part.publishing.add(id_)
     return end

@@ -18,7 +18,9 @@ def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: 
     return {host: before.get(host, now) for host in failed}
 
 
-def aged(since: Mapping[HostId, float], now: float, age_s: float, *, others_alive: bool) -> frozenset[HostId]:
+def long_failed(
+    since: Mapping[HostId, float], now: float, age_s: float, *, others_alive: bool
+) -> frozenset[HostId]:
     """Return the hosts that have been failed for at least ``age_s`` seconds, or none if ``age_s`` is 0.
 
     If no other host is alive, this host is probably the one that is cut off, so nothing expires.

@@ -111,7 +111,7 @@ from meshd.plan.elements import (
     virtual,
 )
 from meshd.plan.objects import Link
-from meshd.plan.publish import Publication, readable
+from meshd.plan.publish import Publication, parse_known
 from meshd.plan.tunnel import SITE
 from meshd.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.state.networks.encrypted import is_encrypted
@@ -596,7 +596,7 @@ def link_local(mac: bytes) -> bytes:
 
 def published_elements(endpoint: Endpoint) -> Elements:
     """Return the DNAT map elements for an endpoint's published ports."""
-    publications = readable(endpoint.published)
+    publications = parse_known(endpoint.published)
     return dict(each for one in publications for ip in endpoint.ips for each in _published(one, ip))
 
 
@@ -622,7 +622,7 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     """
     ips = [ip for ip in endpoint.ips if len(ip) in families]
     found: Elements = {element(for_ip("routed", ip), ip): b"" for ip in ips}
-    for publication in readable(endpoint.published) if ips else ():
+    for publication in parse_known(endpoint.published) if ips else ():
         for ip in ips:
             if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
                 name, protocol = for_ip("open", ip), bytes((publication.protocol,))

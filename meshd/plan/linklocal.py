@@ -77,7 +77,7 @@ def _scope(network_device: str) -> bytes:
     return bytes.fromhex(network_device[-names.NAME_HEX :])
 
 
-def ended(
+def reserved_for_removed(
     claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
 ) -> Iterator[Element]:
     """Yield the nftables set elements that reserve link-local addresses for removed endpoints and networks.

@@ -162,7 +162,7 @@ def _local_mac(seed: bytes) -> bytes:
 
 def endpoint_mac(endpoint: EndpointId) -> bytes:
     """Return the 6-byte MAC of an endpoint that did not request a specific one."""
-    return mac_in(endpoint) or _local_mac(endpoint)
+    return mac_in_id(endpoint) or _local_mac(endpoint)
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
@@ -170,7 +170,7 @@ def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
     return beginning + MAC_FOLLOWS + mac
 
 
-def mac_in(endpoint: EndpointId) -> bytes:
+def mac_in_id(endpoint: EndpointId) -> bytes:
     """Return the MAC embedded in the id of an endpoint whose record was rebuilt, or b"" for other ids."""
     rest = endpoint[NAME_HEX // 2 :]
     return rest.removeprefix(MAC_FOLLOWS) if rest.startswith(MAC_FOLLOWS) else b""
@@ -202,7 +202,7 @@ def alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
     even if it is renamed.
     """
     whose = f":{endpoint.hex()[:NAME_HEX]}" if endpoint else ""
-    return alias_head(mark) + network.hex() + whose
+    return alias_prefix(mark) + network.hex() + whose
 
 
 def container_device_alias(mark: str, network: NetworkId, endpoint: EndpointId) -> str:
@@ -225,14 +225,14 @@ def lan_bridge_mac(bridge: bytes) -> bytes:
     return _local_mac(b"lan" + bridge)
 
 
-def alias_head(mark: str) -> str:
+def alias_prefix(mark: str) -> str:
     """Return the prefix shared by the aliases of all of a cluster's devices."""
     return f"{MARK}:{mark}:"
 
 
 def alias_network(text: str, mark: str) -> NetworkId | None:
     """Return the network id in an alias, or None if the alias does not have this cluster's mark."""
-    head = alias_head(mark)
+    head = alias_prefix(mark)
     if not text.startswith(head):
         return None
     try:
@@ -243,11 +243,11 @@ def alias_network(text: str, mark: str) -> NetworkId | None:
 
 def alias_endpoint(text: str, mark: str) -> EndpointId | None:
     """Return the endpoint id in a container device's alias, or None if it is not from this cluster."""
-    found = b"" if alias_network(text, mark) is None else alias_whose(text)
+    found = b"" if alias_network(text, mark) is None else endpoint_in_alias(text)
     return found if len(found) == ID_BYTES else None  # a veth's alias has only the start of the id
 
 
-def alias_whose(text: str) -> bytes:
+def endpoint_in_alias(text: str) -> bytes:
     """Return the full or partial endpoint id in one of meshd's aliases, or b"" if it has none."""
     try:
         return bytes.fromhex(text.rpartition(":")[2]) if text.count(":") == CONTAINER_ALIAS_COLONS else b""

@@ -50,15 +50,19 @@ class Part(msgspec.Struct):
     claims: dict[bytes, EndpointId] = {}
     # The network's desired objects that belong to no endpoint, such as the bridge and the VXLAN device.
     devices: Kernel = msgspec.field(default_factory=Kernel)
-    ends: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
-    own: set[EndpointId] = set()  # endpoints that connect the host itself to the network (--host-access)
+    local_objects: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
+    host_access: set[EndpointId] = (
+        set()
+    )  # endpoints that connect the host itself to the network (--host-access)
     publishing: set[EndpointId] = set()  # local endpoints that publish ports
     local: dict[EndpointId, Endpoint] = {}
     remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have FDB and neighbour entries
-    users: dict[HostId, int] = {}  # for each remote host, how many of its endpoints have FDB entries here
+    remote_counts: dict[
+        HostId, int
+    ] = {}  # for each remote host, how many of its endpoints have FDB entries here
     broadcast: bool = False  # broadcast and multicast frames are copied to each remote host with an endpoint
     vteps: dict[HostId, bytes] = {}  # the VTEP of each remote host that gets copies of broadcast frames
-    served: bool = False  # the network has services
+    has_services: bool = False  # the network has services
     services: dict[bytes, Kernel] = {}  # service id -> the service's desired neighbour entries and route
     device: str = ""
     bridge: str = ""
@@ -81,7 +85,7 @@ def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
 def remove_local(part: Part, id_: EndpointId) -> None:
     """Remove a local endpoint, and stop reserving its MAC and addresses."""
     endpoint = part.local.pop(id_)
-    part.own.discard(id_)
+    part.host_access.discard(id_)
     part.publishing.discard(id_)
     for claim in (endpoint.mac, *endpoint.ips):
         if part.claims.get(claim) == id_:
@@ -115,7 +119,7 @@ def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]
     targets = {host: to for host in hosts if isinstance(to := _target(part, view, host), FdbTarget)}
     together = {id_: of for id_, of in endpoints.items() if of.host in targets}
     without = [id_ for id_, of in endpoints.items() if of.host not in targets]
-    rivals = sorted(_rivals(part, together))
+    rivals = sorted(_conflicting_endpoints(part, together))
     for id_ in rivals:
         del together[id_]
     _add_rows(part, together, targets)
@@ -123,7 +127,7 @@ def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]
         add_remote(part, view, id_, endpoints[id_])
 
 
-def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
+def _conflicting_endpoints(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
     """Return the endpoints that share a MAC or address with each other or with a local endpoint."""
     seen, twice = set(part.claims), set[bytes]()
     for of in endpoints.values():
@@ -142,15 +146,15 @@ def _add_rows(
     for of in endpoints.values():
         fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
         fdb[FdbKey(device, of.mac, "master")] = _ON_BRIDGE
-        part.users[of.host] = part.users.get(of.host, 0) + 1
+        part.remote_counts[of.host] = part.remote_counts.get(of.host, 0) + 1
     for of in endpoints.values():
         for ip in of.ips:
             neigh[NeighKey(bridge, ip)] = of.mac
     part.remote.update(endpoints)
     for host, target in targets.items():
-        if part.broadcast and host in part.users and target.dst is not None:
+        if part.broadcast and host in part.remote_counts and target.dst is not None:
             part.vteps[host] = target.dst
-            fdb[_for_all(part, target.dst)] = target
+            fdb[_flood_key(part, target.dst)] = target
 
 
 def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
@@ -161,7 +165,7 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
     if facts is None:
         return WHY_HOST_UNKNOWN
-    if host in view.aged:
+    if host in view.long_failed:
         return None
     if facts.vtep == own_vtep:
         return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
@@ -234,12 +238,12 @@ def remove_remote(part: Part, id_: EndpointId) -> Kernel:
         went.fdb[row] = part.kernel.fdb.pop(row)
     for key in _neigh_keys(part, endpoint):
         went.neigh[key] = part.kernel.neigh.pop(key)
-    part.users[endpoint.host] -= 1
-    if not part.users[endpoint.host]:
-        del part.users[endpoint.host]
+    part.remote_counts[endpoint.host] -= 1
+    if not part.remote_counts[endpoint.host]:
+        del part.remote_counts[endpoint.host]
         vtep = part.vteps.pop(endpoint.host, None)
         if vtep is not None and vtep not in part.vteps.values():
-            for_all = _for_all(part, vtep)
+            for_all = _flood_key(part, vtep)
             went.fdb[for_all] = part.kernel.fdb.pop(for_all)
     return went
 
@@ -253,7 +257,7 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
         rows.neigh = {key: part.kernel.neigh[key] for key in _neigh_keys(part, endpoint)}
         vtep = part.vteps.get(endpoint.host)
         if vtep is not None:
-            rows.fdb[_for_all(part, vtep)] = FdbTarget(dst=vtep)
+            rows.fdb[_flood_key(part, vtep)] = FdbTarget(dst=vtep)
     return rows
 
 
@@ -284,7 +288,7 @@ def _fdb_keys(part: Part, endpoint: Endpoint) -> tuple[FdbKey, FdbKey]:
     return FdbKey(part.device, endpoint.mac, "self"), FdbKey(part.device, endpoint.mac, "master")
 
 
-def _for_all(part: Part, vtep: bytes) -> FdbKey:
+def _flood_key(part: Part, vtep: bytes) -> FdbKey:
     return FdbKey(part.device, BROADCAST, "self", vtep)
 
 

@@ -150,7 +150,7 @@ def parse(option: str, text: str) -> PortRange:
 
 
 @functools.lru_cache(1024)
-def readable(texts: tuple[str, ...]) -> tuple[PortRange, ...]:
+def parse_known(texts: tuple[str, ...]) -> tuple[PortRange, ...]:
     """Parse the ports in a service's record, skipping any that only a newer meshd can read."""
     found = []
     for text in texts:

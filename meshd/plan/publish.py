@@ -92,7 +92,7 @@ class Publication(msgspec.Struct, frozen=True):
             other.first + other.count, other.inner + other.count, other.protocol, other.family, other.address
         )  # fmt: skip
 
-    def with_more(self, ports: int) -> "Publication":
+    def extended_by(self, ports: int) -> "Publication":
         """Return a copy whose range is extended by ``ports`` ports."""
         return msgspec.structs.replace(self, count=self.count + ports)
 
@@ -115,24 +115,24 @@ class PortIndex(Generic[Owner]):
     """A lookup table of published ports by host port, to find conflicts without scanning all of them."""
 
     def __init__(self) -> None:
-        self._filed: dict[tuple[int, int], dict[tuple[Owner, Publication], None]] = {}
+        self._buckets: dict[tuple[int, int], dict[tuple[Owner, Publication], None]] = {}
 
     def add(self, owner: Owner, one: Publication) -> None:
         """Add a published port or port range to the lookup table."""
-        for key in _stretches(one):
-            self._filed.setdefault(key, {})[owner, one] = None
+        for key in _index_buckets(one):
+            self._buckets.setdefault(key, {})[owner, one] = None
 
     def remove(self, owner: Owner, one: Publication) -> None:
         """Remove a published port or port range that was added earlier."""
-        for key in _stretches(one):
-            del self._filed[key][owner, one]
-            if not self._filed[key]:
-                del self._filed[key]
+        for key in _index_buckets(one):
+            del self._buckets[key][owner, one]
+            if not self._buckets[key]:
+                del self._buckets[key]
 
     def clashing(self, wanted: Publication) -> Iterator[tuple[Owner, Publication]]:
         """Yield the published port ranges that conflict with ``wanted``, each with its owner."""
-        for protocol, stretch in _stretches(wanted):
-            for owner, one in self._filed.get((protocol, stretch), ()):
+        for protocol, stretch in _index_buckets(wanted):
+            for owner, one in self._buckets.get((protocol, stretch), ()):
                 port = one.clash(wanted)
                 # Two ranges may overlap in several buckets. Report the conflict once, in the first of those.
                 if port is not None and port // _STRETCH == stretch:
@@ -140,7 +140,7 @@ class PortIndex(Generic[Owner]):
 
     def at(self, protocol: int, port: int) -> Iterator[Publication]:
         """Yield the published port ranges that cover a host port, on any address."""
-        for _, one in self._filed.get((protocol, port // _STRETCH), ()):
+        for _, one in self._buckets.get((protocol, port // _STRETCH), ()):
             if one.first <= port < one.first + one.count:
                 yield one
 
@@ -156,28 +156,28 @@ class Published(PortIndex[EndpointId]):
         """Replace an endpoint's published ports with those in ``texts``, skipping any that do not parse."""
         for one in self._of.pop(id_, ()):
             self.remove(id_, one)
-        wanted = tuple(dict.fromkeys(readable(texts)))
+        wanted = tuple(dict.fromkeys(parse_known(texts)))
         if wanted:
             self._of[id_] = wanted
             for one in wanted:
                 self.add(id_, one)
 
 
-def readable(texts: Iterable[str]) -> Iterator[Publication]:
+def parse_known(texts: Iterable[str]) -> Iterator[Publication]:
     """Parse a record's published ports, skipping any in a newer syntax that this version does not know."""
     for text in texts:
         with suppress(BadRequest):
             yield Publication.parse(text)
 
 
-def shown(texts: Iterable[str]) -> list[str]:
+def display_ports(texts: Iterable[str]) -> list[str]:
     """Format a record's published ports for display, merging ranges that were split for storage."""
     found: list[str] = []
     last: Publication | None = None
     for text in texts:
-        one = next(readable((text,)), None)
+        one = next(parse_known((text,)), None)
         if last and one and last.count % PUBLISHED_RANGE_MAX == 0 and one.follows(last):
-            last = last.with_more(one.count)
+            last = last.extended_by(one.count)
             found[-1] = str(last)
         else:
             last = one
@@ -185,7 +185,7 @@ def shown(texts: Iterable[str]) -> list[str]:
     return found
 
 
-def _stretches(one: Publication) -> Iterator[tuple[int, int]]:
+def _index_buckets(one: Publication) -> Iterator[tuple[int, int]]:
     last = one.first + one.count - 1
     return ((one.protocol, stretch) for stretch in range(one.first // _STRETCH, last // _STRETCH + 1))
 
@@ -216,14 +216,14 @@ def _address(text: str, said: str | None) -> tuple[int, bytes | None]:
     return ip.version, None if ip.is_unspecified else ip.packed
 
 
-def joined(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+def merge_adjacent(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     """Merge adjacent ports into ranges."""
     found: list[Publication] = []
     for one in sorted(
         set(publications), key=lambda one: (one.protocol, one.family, one.address or b"", one.first)
     ):
         if found and one.follows(found[-1]):
-            found[-1] = found[-1].with_more(one.count)
+            found[-1] = found[-1].extended_by(one.count)
         else:
             found.append(one)
     return tuple(found)
@@ -239,7 +239,7 @@ def check_count(ports: int) -> None:
         )
 
 
-def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+def stored_form(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     """Return an endpoint's published ports in the form in which its record stores them, without duplicates.
 
     Raises BadRequest if there are too many ports or ranges.
@@ -247,7 +247,7 @@ def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     found = tuple(dict.fromkeys(publications))
     check_count(sum(one.count for one in found))
     if len(found) > ARRAY_MAX:
-        found = joined(found)
+        found = merge_adjacent(found)
     parts = tuple(part for one in found for part in one.parts())
     if len(parts) > ARRAY_MAX:
         raise BadRequest(
@@ -259,10 +259,10 @@ def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
 
 def parse_all(texts: Iterable[str]) -> tuple[Publication, ...]:
     """Parse all of an endpoint's --publish values. Raises BadRequest if one is invalid or two conflict."""
-    return apart(recorded(map(Publication.parse, texts)))
+    return check_disjoint(stored_form(map(Publication.parse, texts)))
 
 
-def apart(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
+def check_disjoint(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
     """Return ``found`` unchanged, or raise BadRequest if two of its port ranges need the same host port."""
     before: PortIndex[None] = PortIndex()
     for one in found:

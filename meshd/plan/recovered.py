@@ -29,11 +29,11 @@ from meshd.model import (
     text_id,
 )
 from meshd.plan import elements, names, publish, tunnel
-from meshd.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, doubt
+from meshd.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, after_element_changes
 from meshd.plan.elements import element, key_fields
 from meshd.plan.objects import CONTAINER_DEVICE_KINDS, Kernel, Link, PeerDevice
 from meshd.state.addresses.layout import Layout, Prefix
-from meshd.state.addresses.singles import number
+from meshd.state.addresses.singles import index_or_hash
 from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.subnets import lay_out
 
@@ -73,7 +73,7 @@ def is_recovered(attachment: Attachment) -> bool:
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
-def running(
+def running_endpoints(
     kernel: Kernel, mark: str, far_ends: Mapping[str, PeerDevice | None], devices: Mapping[int, str]
 ) -> list[RunningEndpoint]:
     """Return the endpoints that containers are using.
@@ -85,11 +85,11 @@ def running(
     or down and without an address.
     """
     macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
-    guarded, allow, published = _guarded(kernel), _allowed(kernel), _published(kernel)
+    guarded, allow, published = _allowed_sources(kernel), _allowed(kernel), _published(kernel)
     found = []
     for device, far in sorted(far_ends.items()):
         link = kernel.links[device]
-        network, id_ = names.alias_network(link.alias, mark), names.alias_whose(link.alias)
+        network, id_ = names.alias_network(link.alias, mark), names.endpoint_in_alias(link.alias)
         if network is None or not id_:
             continue
         ips, host = guarded.get(device, ()), names.host(network)
@@ -104,14 +104,14 @@ def running(
             found.append(RunningEndpoint(*place, parent=devices.get(far.link, ""), parent_index=far.link))
         elif device in macs and (far.up or has):
             ips = ips or has  # if the firewall was flushed, fall back to the interface's own addresses
-            ports = _joined({len(ip): published[ip] for ip in ips})
+            ports = _published_texts({len(ip): published[ip] for ip in ips})
             found.append(
                 RunningEndpoint(id_, network, device, far.name, macs[device], ips, ports, allow[device])
             )
     return found
 
 
-def _guarded(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
+def _allowed_sources(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
     """Return the source addresses that the firewall allows on each bridge port, except link-local ones."""
     found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
     for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
@@ -132,24 +132,24 @@ def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
 def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
     """Return the individual published ports by the packed address of their endpoint.
 
-    Ports that are published on all host addresses get family 0, which means both IP families. ``_joined``
-    later corrects that for ports that are published in only one family.
+    Ports that are published on all host addresses get family 0, which means both IP families.
+    ``_published_texts`` later corrects that for ports that are published in only one family.
     """
     found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
-    for one in doubt(kernel.elements, ()).published:
+    for one in after_element_changes(kernel.elements, ()).published:
         family = 0 if one.address is None else _family(len(one.ip))
         found[one.ip].add(publish.Publication(family, one.address, one.dport, one.port, 1, one.protocol))
     return found
 
 
-def _joined(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
+def _published_texts(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
     """Format an endpoint's published ports. ``ports`` is keyed by address length: 4 for IPv4, 16 for IPv6."""
     found = [
         one if all(one in others for others in ports.values()) else replace(one, family=_family(length))
         for length, some in ports.items()
         for one in some
     ]
-    return tuple(str(part) for one in publish.joined(found) for part in one.parts())
+    return tuple(str(part) for one in publish.merge_adjacent(found) for part in one.parts())
 
 
 def _family(length: int) -> int:
@@ -167,22 +167,22 @@ def endpoint_id(found: RunningEndpoint) -> EndpointId:
 
 def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
     """Return an endpoint's record, or None if it has no address that its network could have assigned."""
-    usable = sorted((ip for ip in found.ips if _is_given(layout, ip)), key=len)
+    usable = sorted((ip for ip in found.ips if _is_allocatable(layout, ip)), key=len)
     if not usable:
         return None
-    index = number(layout, usable[0])
+    index = index_or_hash(layout, usable[0])
     ips, apart = layout.ips(index), tuple[int, ...]()
     if not ips or not {*ips} <= {*usable}:
         # Keep the first usable address of each IP family.
         ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]
-        apart = tuple(number(layout, ip) for ip in ips)
+        apart = tuple(index_or_hash(layout, ip) for ip in ips)
     return Endpoint(
         found.network, me, name(found.id), index, ips, found.mac, found.ifname,
         published=found.published, created_ms=now_ms, apart=apart, labels_pending=not found.own,
     )  # fmt: skip
 
 
-def _is_given(layout: Layout, ip: bytes) -> bool:
+def _is_allocatable(layout: Layout, ip: bytes) -> bool:
     try:
         return layout.why_reserved(ip) is None
     except BadRequest:
@@ -232,7 +232,7 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
         network = replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
-    return lay_out(id_, network, prefixes, gateways or _unused(kernel, prefixes))
+    return lay_out(id_, network, prefixes, gateways or _unused_gateways(kernel, prefixes))
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
@@ -252,7 +252,7 @@ def _keys(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
     return sorted(key_fields(of)[-1] for of in kernel.elements if of.set in sets)
 
 
-def _unused(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
+def _unused_gateways(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
     """Choose gateways for an internal network: the first address of each subnet that no endpoint uses.
 
     The original gateways are lost, because no device has them.
@@ -285,7 +285,7 @@ def is_tunnelled(link: Link) -> bool:
     return link.vxlan is not None and link.vxlan.local.startswith(tunnel.SITE)
 
 
-def knew_others(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
+def had_peers(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
     """Return whether the kernel shows that this host has had peers.
 
     The signs are an FDB entry for a remote endpoint, or a firewall that accepts VXLAN packets from an address

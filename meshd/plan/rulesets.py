@@ -75,7 +75,7 @@ class Ruleset:
         self._owners: dict[Element, dict[Hashable, bytes]] = {}
         self._changes: Changes = {}
         self._deferred: dict[Callable[[], None], None] = {}
-        self._taking = False
+        self._taking_changes = False
 
     def key(self, name: str, *fields: Value | tuple[Value, Value]) -> Element:
         """Build an element of the set ``name``. In an interval set, a field may be an inclusive range."""
@@ -125,7 +125,7 @@ class Ruleset:
         A subclass can override this method and ``put`` some of those elements, so that they are not deleted.
         """
 
-    def starting(self, read: Callable[[str], Elements]) -> Elements:
+    def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
         """Return elements for the learned sets of tables that are about to be created. By default, none.
 
         ``read`` returns the elements of a set in the tables that they replace. Runs in the kernel thread.
@@ -138,7 +138,7 @@ class Ruleset:
 
     def _changed(self) -> None:
         self.active = True
-        if not self._taking:
+        if not self._taking_changes:
             self.revision += 1
             self.on_change()
 
@@ -148,10 +148,10 @@ class Ruleset:
 
     def take_changes(self) -> Changes:
         """Return the set elements changed since the last call. Only the reconciler calls this."""
-        self._taking = True
+        self._taking_changes = True
         while self._deferred:
             self._deferred.popitem()[0]()
-        self._taking = False
+        self._taking_changes = False
         changes, self._changes = self._changes, {}
         return changes
 

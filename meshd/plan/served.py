@@ -34,7 +34,8 @@ class Claim(NamedTuple):
 def claims_of(id_: bytes, service: Service | None) -> list[Claim]:
     """Return a service's published ports and port ranges."""
     return [
-        Claim(id_, each) for each in dict.fromkeys(portranges.readable(service.published) if service else ())
+        Claim(id_, each)
+        for each in dict.fromkeys(portranges.parse_known(service.published) if service else ())
     ]
 
 
@@ -64,7 +65,7 @@ class Served:
                 self._counts[each.network, bool(each.published)] += change
                 self._recount(each.network)
 
-    def rivals(self, claim: Claim) -> Iterator[Claim]:
+    def conflicting_claims(self, claim: Claim) -> Iterator[Claim]:
         """Yield the claims of other services that need one of the same ports on the same address."""
         for other, _ in self._claims.clashing(claim.ports.on_all_addresses()):
             if other.service != claim.service and claim.ports.shared(other.ports):

@@ -30,7 +30,7 @@ import msgspec
 from meshd.model import Endpoint, Network, text_ip
 from meshd.plan.elements import PROTOCOLS
 from meshd.plan.names import NAME_SERVERS
-from meshd.plan.publish import readable
+from meshd.plan.publish import parse_known
 from meshd.state.networks.lan import LAN_DRIVERS
 
 QUERIES, SERVERS, SPECIFIC, OWN = 32762, 32763, 32764, 32765
@@ -88,7 +88,7 @@ def has_default_route(network: Network) -> bool:
     return not network.internal and network.options.get("default-route") != "no"
 
 
-def ways(
+def source_routes(
     network: Network,
     endpoint: Endpoint,
     gateways: Iterable[tuple[int, str | None]],
@@ -103,7 +103,7 @@ def ways(
     network, in which case a family gets a table and rules even without a default route.
     """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
-    published = [one for one in readable(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
+    published = [one for one in parse_known(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
     udp = sorted({(one.inner, one.inner + one.count - 1) for one in published})
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
     outward = dict(gateways)

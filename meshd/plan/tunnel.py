@@ -70,7 +70,7 @@ class Tunnel(msgspec.Struct, frozen=True):
         return prefix(self.address)
 
 
-class SeenPeer(msgspec.Struct, frozen=True, gc=False):
+class PeerState(msgspec.Struct, frozen=True, gc=False):
     """A WireGuard peer as the kernel reports it."""
 
     address: bytes
@@ -86,7 +86,7 @@ class TunnelState(msgspec.Struct, frozen=True):
 
     device: Device | None = None  # None if the device does not exist
     routes: frozenset[str] = frozenset()  # which of the tunnel's address, routes and routing rule exist
-    peers: Mapping[bytes, SeenPeer] = {}
+    peers: Mapping[bytes, PeerState] = {}
 
 
 ADDRESS = "address"  # this host's address on the WireGuard device
@@ -179,7 +179,7 @@ def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bo
     )
 
 
-def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
+def _differs(peer: Peer, seen: PeerState | None) -> bool:
     if seen is None or (seen.address, seen.keepalive) != (peer.address, peer.keepalive):
         return True
     return (seen.endpoint, seen.port) != (peer.endpoint, peer.port) and seen.silent_s > SILENT_S

@@ -38,15 +38,17 @@ class View(msgspec.Struct, frozen=True):
     vxlan_port: int  # UDP
     gossip_port: int  # used for both UDP and TCP
     # Hosts that have been failed for so long that their endpoints' FDB and neighbour entries are deleted.
-    aged: frozenset[HostId] = frozenset()
+    long_failed: frozenset[HostId] = frozenset()
     source: "View | None" = None  # if this view has only some endpoints: the original view, which has all
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
     enable_forwarding: bool = True  # meshd may turn on IP forwarding for its networks
     bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
     # Endpoints that are being attached: the kernel is programmed before their records are written. A copy of
     # the view lists them among its ordinary endpoints and attachments.
-    coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
-    kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
+    pending_attaches: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
+    unrecorded_networks: frozenset[NetworkId] = (
+        frozenset()
+    )  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
     services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
@@ -57,7 +59,7 @@ class View(msgspec.Struct, frozen=True):
         This takes 2 ms for 100,000 endpoints. Unlike iteration, ``dict.copy`` cannot be interrupted by other
         threads, and it is 7 times faster than ``dict()`` once any key has been deleted.
         """
-        copy = self._copy(_copy(self.endpoints), _copy(self.attachments), self.coming, None)
+        copy = self._copy(_copy(self.endpoints), _copy(self.attachments), self.pending_attaches, None)
         return msgspec.structs.replace(copy, services=_copy(self.services))
 
     def narrow(self, endpoints: Iterable[EndpointId]) -> "View":
@@ -70,7 +72,7 @@ class View(msgspec.Struct, frozen=True):
         found = {id_: self.endpoints[id_] for id_ in some if id_ in self.endpoints}
         plugged = {id_: self.attachments[id_] for id_ in some if id_ in self.attachments}
         services = {id_: self.services[id_] for id_ in some if id_ in self.services}
-        copy = self._copy(found, plugged, some & self.coming.keys(), self)
+        copy = self._copy(found, plugged, some & self.pending_attaches.keys(), self)
         return msgspec.structs.replace(copy, services=services)
 
     def whole(self) -> "View":
@@ -85,7 +87,7 @@ class View(msgspec.Struct, frozen=True):
         source: "View | None",
     ) -> "View":
         for id_ in coming:
-            endpoints[id_], attachments[id_] = self.coming[id_]
+            endpoints[id_], attachments[id_] = self.pending_attaches[id_]
         return msgspec.structs.replace(
             self,
             networks=_copy(self.networks),
@@ -94,7 +96,7 @@ class View(msgspec.Struct, frozen=True):
             attachments=attachments,
             bridges=_copy(self.bridges),
             served=_copy(self.served),
-            coming={},
+            pending_attaches={},
             source=source,
         )
 

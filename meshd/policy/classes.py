@@ -52,7 +52,7 @@ Targets = tuple[tuple[tuple[str, int], int], ...]
 """A service's port mapping in hashable form: sorted ((protocol, service port), backend port) pairs."""
 
 
-class Class(NamedTuple):
+class PeerClass(NamedTuple):
     """The remote ends (peers) of one IP version that match the same selectors, and so the same rules."""
 
     version: int
@@ -72,7 +72,7 @@ class Opening(NamedTuple):
     """The traffic that one rule allows between a local endpoint and one group of remote ends."""
 
     side: Side
-    peers: Class
+    peers: PeerClass
     permit: Permit
 
 
@@ -108,7 +108,7 @@ class ClassNumbers:
     def __init__(self) -> None:
         self._taken: set[int] = set()
 
-    def take(self, network: NetworkId, peers: Class) -> int:
+    def take(self, network: NetworkId, peers: PeerClass) -> int:
         """Reserve and return the number that stands for a class of remote ends in the nftables sets."""
         if peers.selectors == {ANY} and peers.targets is None:
             return ALL_PEERS[peers.version]
@@ -140,15 +140,15 @@ class NetworkElements:
         self._by_term: Index[str, Hashable] = Index()  # finds endpoints and services by name or label
         self._services: set[Hashable] = set()
         self._selectors = set(policy.selectors)  # the selectors in use at the last ``flush``
-        self._classes_of: dict[Hashable, tuple[Class, ...]] = {}
-        self._members: Index[Class, Hashable] = Index()
-        self._number_of: dict[Class, int] = {}
-        self._classes_with: Index[Selector, Class] = Index()
+        self._classes_of: dict[Hashable, tuple[PeerClass, ...]] = {}
+        self._members: Index[PeerClass, Hashable] = Index()
+        self._number_of: dict[PeerClass, int] = {}
+        self._classes_with: Index[Selector, PeerClass] = Index()
         self._sides: dict[Side, frozenset[Selector]] = {}
         self._sides_with: Index[tuple[str, Selector], Side] = Index()
         # Finds the ``Opening`` objects (allowed traffic) that involve a given local address, class of remote
         # ends or rule, so that their nftables set elements can be removed with it.
-        self._openings: Index[Side | Class | Permit, Opening] = Index()
+        self._openings: Index[Side | PeerClass | Permit, Opening] = Index()
         self._hosts: Set[bytes] = frozenset()
         self._has_pods = False
         self._resolved: dict[tuple[str, bytes], Resolved] = {}  # by (bridge port, remote address)
@@ -157,8 +157,8 @@ class NetworkElements:
         self._stale_permits: set[Permit] = set()
         self._stale_ranges = True
         self._new_sides: set[Side] = set()
-        self._new_classes: list[Class] = []
-        self._join(ANY, [Class(version, frozenset([ANY])) for version in ALL_PEERS])
+        self._new_classes: list[PeerClass] = []
+        self._join(ANY, [PeerClass(version, frozenset([ANY])) for version in ALL_PEERS])
 
     def put_network(self, network: Network | None) -> bool:
         """Store the network's subnets, and return whether they have changed.
@@ -277,7 +277,7 @@ class NetworkElements:
     def _classify(self, key: Hashable) -> None:
         """Put each address of an endpoint or service into its class: the group with the same rights."""
         addresses, targets = self._peers.get(key, ((), None))
-        classes: dict[bytes, Class] = {}
+        classes: dict[bytes, PeerClass] = {}
         wanted: Elements = {}
         for peer in addresses:
             selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
@@ -289,7 +289,7 @@ class NetworkElements:
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
             if selectors:
-                classes[peer.ip] = Class(version, selectors, targets)
+                classes[peer.ip] = PeerClass(version, selectors, targets)
         self._join(key, classes.values())
         for ip, peers in classes.items():
             name = f"who{peers.version}"
@@ -303,7 +303,7 @@ class NetworkElements:
         version, names = version_of(ip), self._resolved.get((port, ip), Resolved())
         ruled = self._policy.selectors.domains
         classes = {
-            f"{name}{version}": Class(version, selectors)
+            f"{name}{version}": PeerClass(version, selectors)
             for name, some in (("resolved", names.current), ("lapsed", names.lapsed))
             if (selectors := frozenset(s for each in some for s in domain_patterns(each) if s in ruled))
         }
@@ -335,7 +335,7 @@ class NetworkElements:
                     wanted[self._ruleset.key(f"strangers{peers.version}", own, anybody)] = wanted[key]
         self._ruleset.put((self._id, OUTSIDE), wanted)
 
-    def _join(self, key: Hashable, classes: Iterable[Class]) -> None:
+    def _join(self, key: Hashable, classes: Iterable[PeerClass]) -> None:
         """Put the remote end ``key`` into exactly these classes, and delete classes that become empty."""
         before, after = set(self._classes_of.pop(key, ())), set(classes)
         if after:
@@ -353,7 +353,7 @@ class NetworkElements:
                 self._classes_with.remove(peers.selectors, peers)
                 self._numbers.release(self._number_of.pop(peers))
 
-    def _close(self, part: Side | Class | Permit) -> None:
+    def _close(self, part: Side | PeerClass | Permit) -> None:
         for opening in [*self._openings[part]]:
             self._openings.remove(opening, opening)
             self._ruleset.put(opening, {})
@@ -372,7 +372,7 @@ class NetworkElements:
                 _, other = _ends(permit, side.way)
                 yield from (Opening(side, peers, permit) for peers in self._classes_for(side, other))
 
-    def _of_classes(self, classes: Iterable[Class]) -> Iterator[Opening]:
+    def _of_classes(self, classes: Iterable[PeerClass]) -> Iterator[Opening]:
         for peers in (each for each in classes if each in self._number_of):
             for way, permits_of in ((IN, self._policy.permits_from), (OUT, self._policy.permits_to)):
                 for permit in itertools.chain.from_iterable(map(permits_of, peers.selectors)):
@@ -380,7 +380,7 @@ class NetworkElements:
                         if version_of(side.peer.ip) == peers.version:
                             yield Opening(side, peers, permit)
 
-    def _classes_for(self, side: Side, selector: Selector) -> Iterator[Class]:
+    def _classes_for(self, side: Side, selector: Selector) -> Iterator[PeerClass]:
         version = version_of(side.peer.ip)
         return (peers for peers in self._classes_with[selector] if peers.version == version)
 
@@ -438,7 +438,7 @@ def address_ranges(
     selectors: Iterable[Selector],
     subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
     hosts: Set[bytes] = frozenset(),
-) -> Iterator[tuple[bytes, bytes, Class]]:
+) -> Iterator[tuple[bytes, bytes, PeerClass]]:
     """Split the addresses that CIDR, ``outside`` and ``internet`` selectors match into disjoint ranges.
 
     Yields (first address, last address, class), where the class holds the selectors that match the range.
@@ -468,4 +468,4 @@ def address_ranges(
         found = {spans[index][2:] for index in active}
         matching = frozenset(each for each, _ in found if (each, True) not in found)
         if matching:
-            yield start.to_bytes(size, "big"), (end - 1).to_bytes(size, "big"), Class(version, matching)
+            yield start.to_bytes(size, "big"), (end - 1).to_bytes(size, "big"), PeerClass(version, matching)

@@ -98,7 +98,7 @@ class Connections:
     def dump(self, sets: Iterable[str]) -> dict[str, list[bytes]]:
         """Dump nftables sets, for ``entries``. Missing sets are left out. Raises KernelError."""
         found: dict[str, list[bytes]] = {}
-        with failures.converted("the tracked connections"):
+        with failures.as_kernel_error("the tracked connections"):
             link = netlink.Netlink(netlink.NETLINK_NETFILTER)
         with contextlib.closing(link):
             for name in sets:
@@ -174,7 +174,7 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
     return found
 
 
-def _change(logged: nflog.Logged, devices: Mapping[int, str]) -> tuple[str, Element] | None:
+def _change(logged: nflog.LoggedPacket, devices: Mapping[int, str]) -> tuple[str, Element] | None:
     """Return "+" or "-" and the entry that a logged packet has added or deleted. None if it is not ours."""
     words, packet = logged.prefix.split(), logged.packet
     if len(words) != 3 or words[1] not in LASTING or len(packet) < (20 if words[1][-1] == "4" else 41):
@@ -186,7 +186,7 @@ def _change(logged: nflog.Logged, devices: Mapping[int, str]) -> tuple[str, Elem
         protocol, at = (packet[40], 48) if packet[6] == _IPV6_FRAGMENT else (packet[6], 40)
         ends = packet[8:24], packet[24:40]
     ports = (packet[at : at + 2], packet[at + 2 : at + 4]) if protocol in _PORTED else (bytes(2), bytes(2))
-    device = devices.get(logged.goes_to if way == IN else logged.came_from)
+    device = devices.get(logged.out_ifindex if way == IN else logged.in_ifindex)
     if device is None or len(ports[1]) != 2:
         return None
     peer, own = (0, 1) if way == IN else (1, 0)

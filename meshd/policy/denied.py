@@ -124,7 +124,7 @@ async def answer(
                 await trio.lowlevel.checkpoint()
     host = tables.host_name(tables.me)
     warnings = [
-        f"{host} had no room for some denied flows of {tables.networks.shown(id_)}, "
+        f"{host} had no room for some denied flows of {tables.networks.display_name(id_)}, "
         f"last on {time.strftime('%Y-%m-%d at %H:%M UTC', time.gmtime(at))}, so the list may be incomplete"
         for id_, at in gaps.items()
         if wanted in (None, id_) and id_ in tables.networks
@@ -154,11 +154,11 @@ def _still_denied(
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
     for flow, _ in flows:
-        callers.setdefault(_call(flow), set()).add(flow.source.labels)
+        callers.setdefault(_called_address(flow), set()).add(flow.source.labels)
         for end in (flow.source, flow.destination):
             if end.role is Role.OUTSIDE:
                 outsiders.setdefault(_own_port(flow), set()).add(end.ip)
-    shown, host = tables.networks.shown(network) or "", tables.host_name(tables.me)
+    shown, host = tables.networks.display_name(network) or "", tables.host_name(tables.me)
     for flow, seen in flows:
         if not ends.is_denied(flow, clock.wall_ms() / 1000 - seen.last):
             yield None, seen
@@ -166,7 +166,7 @@ def _still_denied(
         source, destination = flow.source, flow.destination
         group = text_ip(flow.group) if flow.group else ""
         exact = (
-            suggester.caller(source.peer(), callers[_call(flow)]),
+            suggester.caller(source.peer(), callers[_called_address(flow)]),
             group or suggester.called(destination.peer(), flow.protocol, flow.target),
         )
         if flow.network_policies is not None:
@@ -187,7 +187,7 @@ def _still_denied(
         yield described, seen
 
 
-def _call(flow: Flow) -> Hashable:
+def _called_address(flow: Flow) -> Hashable:
     """Return what a flow's source has called."""
     end = flow.destination
     return flow.group or (end.role, end.name, end.labels), flow.protocol, flow.target

@@ -104,7 +104,7 @@ class DomainRules:
             unused = [each for each in lapsed[id_] & lookups.lapsed() if each[0] not in lookups.in_use]
             self._changed(id_, lookups.forget(unused))
 
-    def meanings(self, id_: EndpointId, asked: str) -> dict[str, Set[bytes] | None]:
+    def matching_names(self, id_: EndpointId, asked: str) -> dict[str, Set[bytes] | None]:
         """Return the names in domain rules that an endpoint's query stands for.
 
         Each name comes with the only addresses that it may allow, or None if it may allow any.
@@ -127,7 +127,7 @@ class DomainRules:
 
     async def admit(self, ids: Iterable[EndpointId], found: answers.Resolution) -> None:
         """Record a reply to a container with the endpoints ``ids``, and wait until the kernel has it."""
-        meant = {id_: names for id_ in ids if (names := self.meanings(id_, found.name))}
+        meant = {id_: names for id_ in ids if (names := self.matching_names(id_, found.name))}
         if not meant:
             return
         sizes = (len(self.lookups[id_].expiry) for id_ in meant.keys() & self.lookups.keys())
@@ -204,7 +204,9 @@ class DomainRules:
             endpoints, attachments = self._cluster.endpoints, self._cluster.attachments
             here = (id_ for network in self._with_rules() for id_ in endpoints.at(network, self._cluster.me))
             containers = {
-                frozenset(attachments.beside(attachments[id_])) for id_ in here if id_ in attachments
+                frozenset(attachments.in_same_namespace(attachments[id_]))
+                for id_ in here
+                if id_ in attachments
             }
             self._by_address = {
                 text_ip(ip): ids
@@ -230,7 +232,9 @@ class _Watch:
 
     def wants(self, request: bytes) -> bool:
         question = message.read(request)
-        return question is not None and any(self._rules.meanings(id_, question.name) for id_ in self._ids)
+        return question is not None and any(
+            self._rules.matching_names(id_, question.name) for id_ in self._ids
+        )
 
     async def admit(self, reply: bytes) -> None:
         if (found := answers.read(reply)) and (found.addresses or found.aliases):

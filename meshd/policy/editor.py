@@ -78,7 +78,7 @@ class Editor:
                     await self._cluster.writer.commit(
                         self.records_of(Step(add=(rule,)), local=networks.is_local(item))
                     )
-                return Edited([rule], False, spelling.kept_meaning(asked, rule))
+                return Edited([rule], False, spelling.keyword_warning(asked, rule))
             requests.check_enforceable(facts)
             newrules.check(self._cluster, facts, [rule])
             requests.check_counts(facts.name, len(policy.rules) + 1, 0)
@@ -116,7 +116,7 @@ class Editor:
         """
         me, now_ms = self._cluster.me, now_ms or self._cluster.clock.wall_ms()
         items = [
-            records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
+            records.entry_record(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
             for each in step.add
         ]
         ending = {records.id_of(each): each for each in step.remove}
@@ -126,7 +126,7 @@ class Editor:
             stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
             staying = [item for item in stored if item is not None]
         stored = (self._stored(each, local=local) for each in ending.values())
-        items += [records.ended(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
+        items += [records.tombstone(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
         return [record for item in items for record in rulehistory.split(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
@@ -137,7 +137,7 @@ class Editor:
 
     def _stored(self, entry: Entry, *, local: bool) -> Item | None:
         item = self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
-        return None if item is None else rulehistory.joined(self._cluster, item)
+        return None if item is None else rulehistory.with_history(self._cluster, item)
 
     def _is_live(self, entry: Entry, *, local: bool) -> bool:
         item = self._stored(entry, local=local)

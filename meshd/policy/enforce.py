@@ -85,7 +85,9 @@ class Enforcer:
                 remedy=shell.meshctl("diff"),
             )
         if self.tables.lost:
-            shown = ", ".join(sorted(cluster.networks.shown(id_) or text_id(id_) for id_ in self.tables.lost))
+            shown = ", ".join(
+                sorted(cluster.networks.display_name(id_) or text_id(id_) for id_ in self.tables.lost)
+            )
             lost = LOST(
                 f"the policy records of {shown} are lost: running endpoints keep the rules that they had, "
                 "but new ones are not isolated",

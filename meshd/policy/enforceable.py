@@ -57,7 +57,7 @@ def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in tables.networks
     ]
     shared = sorted(tables.networks[id_].name for id_ in isolated if tables.store.get(Kind.NETWORK, id_))
-    old = capabilities.lacking(CAPABILITY, tables.members.values(), tables.gone()) if shared else []
+    old = capabilities.members_lacking(CAPABILITY, tables.members.values(), tables.gone()) if shared else []
     alarm = OLD_MEMBER(
         f"the policy of {text_first(shared, NAMED_MAX)} is not enforced on "
         f"{tables.host_names(member.id for member in old)}, whose version of meshd has no policy",
@@ -67,7 +67,7 @@ def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
     found = {id_: tables.endpoints[id_] for network in isolated for id_ in _forwarders(tables, network)}
     names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
     detach = [
-        shell.meshctl("detach", tables.networks.shown(each.network), "--endpoint", text_id(id_))
+        shell.meshctl("detach", tables.networks.display_name(each.network), "--endpoint", text_id(id_))
         for id_, each in found.items()
     ]
     alarm = FORWARDER(

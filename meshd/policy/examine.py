@@ -29,7 +29,7 @@ _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 _EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
 
 
-class Party(NamedTuple):
+class FlowEnd(NamedTuple):
     """One end of a flow, with the name that messages show for it."""
 
     name: str
@@ -43,13 +43,13 @@ class Party(NamedTuple):
 class Outcome(NamedTuple):
     """The verdict on one flow."""
 
-    source: Party
-    destination: Party
+    source: FlowEnd
+    destination: FlowEnd
     ports: Ports  # the protocol and destination port; for a call to a service, the backend's port
     verdict: Verdict
 
 
-class Scene(NamedTuple):
+class PolicySnapshot(NamedTuple):
     """A network with its policy and the addresses that are in use."""
 
     network: Network
@@ -76,7 +76,7 @@ class Scene(NamedTuple):
             for each in called
             if len({len(caller.peer.ip), len(each.peer.ip)} - {0}) < 2
             and Role.ENDPOINT in (caller.peer.role, each.peer.role)
-            for port in self._ports(caller, each, self._entered(caller, each, ports))
+            for port in self._ports(caller, each, self._to_service_port(caller, each, ports))
             for outcome in self.outcomes(caller, each, port, direct=direct)
         ]
         if not outcomes:
@@ -85,7 +85,7 @@ class Scene(NamedTuple):
         return outcomes
 
     def outcomes(
-        self, source: Party, destination: Party, port: Ports, *, direct: bool = False
+        self, source: FlowEnd, destination: FlowEnd, port: Ports, *, direct: bool = False
     ) -> Iterator[Outcome]:
         """Judge the flows between two ends.
 
@@ -97,12 +97,12 @@ class Scene(NamedTuple):
         if source.peer == destination.peer and usual.verdict.allowed:
             service = self.policy.services[destination.service]
             ip = next((ip for ip in service.ips if len(ip) == len(source.peer.ip)), b"")
-            itself = Party(f"{source.name} (arriving from the service's address)", service.peer(ip))
+            itself = FlowEnd(f"{source.name} (arriving from the service's address)", service.peer(ip))
             yield self._outcome(itself, destination, port)
         for each in dict.fromkeys((port, usual.ports)) if direct else ():
             yield self._outcome(source, destination._replace(service=""), each)
 
-    def _entered(self, source: Party, destination: Party, asked: Ports) -> Ports:
+    def _to_service_port(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> Ports:
         """Translate a host port that the destination's service publishes into the service's port.
 
         ``asked`` is returned unchanged if it is no such port, if the service or its backends use the same
@@ -115,13 +115,13 @@ class Scene(NamedTuple):
             key[0] == asked.protocol and asked.first in (key[1], to) for key, to in service.targets.items()
         ):
             return asked
-        for each in portranges.readable(self.published.get(destination.service, ())):
+        for each in portranges.parse_known(self.published.get(destination.service, ())):
             in_family = not source.peer.ip or each.has_family(4 if len(source.peer.ip) == 4 else 6)
             if each.protocol == asked.protocol and asked.first in each.ports and in_family:
                 return Ports(each.protocol, each.target_of(asked.first), each.target_of(asked.first))
         return asked
 
-    def _outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
+    def _outcome(self, source: FlowEnd, destination: FlowEnd, port: Ports) -> Outcome:
         """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
         if names := self.resolved.get((source.peer.ip, destination.peer.ip)):
             destination = destination._replace(peer=destination.peer._replace(domains=names))
@@ -139,9 +139,9 @@ class Scene(NamedTuple):
         )
         return Outcome(source, destination, Ports(port.protocol, target, target), both)
 
-    def parties(self, selector: Selector) -> list[Party]:
+    def parties(self, selector: Selector) -> list[FlowEnd]:
         """Return the matching endpoints and addresses, but only one from each group with equal rights."""
-        kinds: dict[object, Party] = {}
+        kinds: dict[object, FlowEnd] = {}
         asked = {own: names for (own, _), names in self.resolved.items()}
         for party in self.all_parties(selector):
             peer, policy = party.peer, self.policy
@@ -150,7 +150,7 @@ class Scene(NamedTuple):
             kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
         return [*kinds.values()]
 
-    def all_parties(self, selector: Selector) -> Iterator[Party]:
+    def all_parties(self, selector: Selector) -> Iterator[FlowEnd]:
         """Yield all matching endpoints, and samples of the other matching addresses."""
         if selector.form is Form.NAME_OR_SERVICE and selector.value in self.policy.services:
             backends = self.policy.services[selector.value].backends
@@ -169,9 +169,9 @@ class Scene(NamedTuple):
             if selector.form in (Form.ANY, Form.OUTSIDE, Form.INTERNET):
                 yield from self._domains([*self.policy.selectors.domains])
             if selector.form is Form.ANY:
-                yield Party("a new endpoint", Peer(Role.ENDPOINT), imagined=True)
+                yield FlowEnd("a new endpoint", Peer(Role.ENDPOINT), imagined=True)
 
-    def _domains(self, selectors: Sequence[Selector]) -> Iterator[Party]:
+    def _domains(self, selectors: Sequence[Selector]) -> Iterator[FlowEnd]:
         """Yield each DNS name at a public address of each family, one that rules do not single out."""
         ruled = self.policy.selectors
 
@@ -182,20 +182,20 @@ class Scene(NamedTuple):
         public = [each.peer for each in self._addresses(INTERNET)] if selectors else []
         for size in sorted({len(peer.ip) for peer in public}):
             peer = min((each for each in public if len(each.ip) == size), key=mentions)
-            yield from (Party(str(each), peer._replace(domains=(each.value,))) for each in selectors)
+            yield from (FlowEnd(str(each), peer._replace(domains=(each.value,))) for each in selectors)
 
-    def _backends(self, service: str) -> list[Party]:
+    def _backends(self, service: str) -> list[FlowEnd]:
         selector = self.policy.services[service].backends
         found = [*self._endpoints(selector)] or [_imagined(selector)]
         return [party._replace(service=service) for party in found]
 
-    def _endpoints(self, selector: Selector) -> Iterator[Party]:
+    def _endpoints(self, selector: Selector) -> Iterator[FlowEnd]:
         for endpoint in self.endpoints:
             for ip in endpoint.ips:
                 if matches(selector, peer := endpoint_peer(endpoint, ip)):
-                    yield Party(endpoint.name, peer)
+                    yield FlowEnd(endpoint.name, peer)
 
-    def _addresses(self, selector: Selector) -> Iterator[Party]:
+    def _addresses(self, selector: Selector) -> Iterator[FlowEnd]:
         """Yield sample addresses that match ``selector`` and belong to no endpoint.
 
         The candidates are the gateways, and the addresses at the boundaries of the subnets and the rules'
@@ -224,11 +224,11 @@ class Scene(NamedTuple):
             if ip in services:
                 yield from self._backends(services[ip])
             elif selector.form is Form.PREFIX:
-                yield Party(text_ip(ip), peer._replace(resolver=ip in self.resolvers))
+                yield FlowEnd(text_ip(ip), peer._replace(resolver=ip in self.resolvers))
             elif peer.role is not Role.UNKNOWN:
-                yield Party(_kind_of(peer, selector) if internet else peer.role.value, peer)
+                yield FlowEnd(_kind_of(peer, selector) if internet else peer.role.value, peer)
 
-    def _ports(self, source: Party, destination: Party, asked: Ports) -> list[Ports]:
+    def _ports(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> list[Ports]:
         """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
         policy, service = self.policy, self.policy.services.get(destination.service)
         flows = {(ICMP, 0), (TCP, 1), (UDP, 1), (asked.protocol or ICMP, asked.first)}
@@ -254,12 +254,12 @@ def _kind_of(peer: Peer, asked: Selector) -> str:
     return f"{INTERNET_WORD if asked.form is Form.INTERNET else peer.role.value} ({text_ip(peer.ip)})"
 
 
-def _imagined(selector: Selector) -> Party:
+def _imagined(selector: Selector) -> FlowEnd:
     if selector.form is Form.LABELS:
         peer = Peer(Role.ENDPOINT, labels=tuple(selector.value.split(",")))
     else:
         peer = Peer(Role.ENDPOINT, names=(selector.value,))
-    return Party(selector.value, peer, imagined=True)
+    return FlowEnd(selector.value, peer, imagined=True)
 
 
 def explain(outcome: Outcome) -> str:
@@ -280,7 +280,7 @@ def explain(outcome: Outcome) -> str:
     return f"{flow}: neither end is isolated in that direction"
 
 
-def imagined_note(outcomes: Iterable[Outcome]) -> str:
+def unmatched_note(outcomes: Iterable[Outcome]) -> str:
     """Return a note that names the selectors which matched no running endpoint, or "" if all matched."""
     names = {
         party.name

@@ -254,8 +254,8 @@ def _publish(tables: Tables, events: EventBus, change: Change) -> None:
     entry = change.body or change.former
     if not isinstance(entry, (Rule, Isolation)) or (change.body and change.former):
         return
-    id_, text = text_id(change.key.id), requests.described(entry)
-    network = tables.networks.shown(entry.network) or text_id(entry.network)
+    id_, text = text_id(change.key.id), requests.describe_entry(entry)
+    network = tables.networks.display_name(entry.network) or text_id(entry.network)
     what = "rule" if isinstance(entry, Rule) else "isolation"
     if change.body:
         events.publish("policy-added", network=network, id=id_, entry=what, text=text)

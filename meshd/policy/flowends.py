@@ -62,7 +62,7 @@ class FlowEnds:
         if denied.sender:
             far = self._sender(network, denied.sender, size, at)
         else:
-            far = self._at(network, denied.ip, at)
+            far = self._identify(network, denied.ip, at)
         if (egress or denied.sender) and groups.is_group(self._tables.networks[network], denied.ip):
             group = denied.ip
         if egress and far.role is Role.OUTSIDE:
@@ -92,7 +92,7 @@ class FlowEnds:
         if flow.group and groups.allows(policy, source, flow.group, flow.protocol, flow.target):
             return False
         if policy.selectors.domains and destination.role is Role.OUTSIDE:
-            caller = _holder(self._on(flow.network), source.ip, float("inf"))
+            caller = _holder(self._endpoints_on(flow.network), source.ip, float("inf"))
             if caller and caller.endpoint.name == flow.source.name:
                 resolved = self._domains.names(caller.id, destination.ip)
                 destination = destination._replace(domains=destination.domains + resolved)
@@ -105,12 +105,12 @@ class FlowEnds:
             return peer
         return peer._replace(internet=is_public(peer.ip) and peer.ip not in self._hosts)
 
-    def _at(self, network: NetworkId, ip: bytes, at: float) -> End:
+    def _identify(self, network: NetworkId, ip: bytes, at: float) -> End:
         """Identify who had an address: a service, an endpoint, a host or something else."""
         for name, service in self._policies.of(network).services.items():
             if ip in service.ips:
                 return End.of(name, service.peer(ip))
-        if holder := _holder(self._on(network), ip, at):
+        if holder := _holder(self._endpoints_on(network), ip, at):
             return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
         peer = address_peer(self._tables.networks[network], ip)
         if not any(ip):  # a NodePort's client (kubeproxy.py)
@@ -118,7 +118,7 @@ class FlowEnds:
         return End.of(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
 
     def _sender(self, network: NetworkId, mac: bytes, size: int, at: float) -> End:
-        if holder := _holder(self._on(network), mac, at):
+        if holder := _holder(self._endpoints_on(network), mac, at):
             return _endpoint_end(holder.endpoint, size)
         if mac == names.gateway_mac(network):
             return End(Role.HOST.value, Role.HOST)
@@ -135,7 +135,7 @@ class FlowEnds:
             found.setdefault(names.veth(each.id), []).append(each)
         return found
 
-    def _on(self, network: NetworkId) -> _Holders:
+    def _endpoints_on(self, network: NetworkId) -> _Holders:
         """Return a network's endpoints by address and by MAC."""
         if network not in self._networks:
             found = self._networks[network] = {}

@@ -100,7 +100,9 @@ async def at_stop(reconciler: Reconciler, enforcer: Enforcer, ledger: Ledger, ha
         return
     wanted = enforcer.tables.wanted()
     ports = [
-        handover.key(_PORTS[each.set], barrier.barred_by(each).port) for each in wanted if each.set in _PORTS
+        handover.key(_PORTS[each.set], barrier.guarded_by_element(each).port)
+        for each in wanted
+        if each.set in _PORTS
     ]
     if ports:
         handover.put(

@@ -129,7 +129,9 @@ class History:
         self._merge_replicas()
         pairs: dict[Hashable, list[Flow]] = {}
         for flow in sorted(self.flows, key=lambda each: -self.flows[each].last):
-            pairs.setdefault((flow.network, _party(flow.source), _party(flow.destination)), []).append(flow)
+            pairs.setdefault(
+                (flow.network, _quota_key(flow.source), _quota_key(flow.destination)), []
+            ).append(flow)
         lists = [*pairs.values()]
         largest = [(-len(flows), -number) for number, flows in enumerate(lists)]
         heapq.heapify(largest)
@@ -168,6 +170,6 @@ def _size(flow: Flow) -> int:
     return len(msgspec.json.encode(flow)) + 64  # and its Seen
 
 
-def _party(end: End) -> Hashable:
+def _quota_key(end: End) -> Hashable:
     """Return what an end's flows are charged to. All plain addresses of one kind share their room."""
     return (workload(end.labels) or end.labels or end.name) if end.names or end.labels else end.role

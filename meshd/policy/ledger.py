@@ -100,11 +100,11 @@ async def at_start(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None
     If the restore has dropped an isolation, the network's policy counts as lost, so running endpoints keep
     their rules. Raises KernelError, or Unavailable on a disk error.
     """
-    revived, incomplete = ledger.compare(await cluster.reconciler.held(ledger))
+    revived, incomplete = ledger.compare(await cluster.reconciler.read_elements(ledger))
     enforcer.tables.recorded -= incomplete
     for item in revived:
         if isinstance(item.body, Rule):
-            rule = requests.described(item.body)
+            rule = requests.describe_entry(item.body)
             log.warning("the stored state has a rule that was removed", id=text_id(item.id), rule=rule)
     if revived:
-        await cluster.writer.commit([records.ended(item, cluster.me) for item in revived])
+        await cluster.writer.commit([records.tombstone(item, cluster.me) for item in revived])

@@ -20,7 +20,7 @@ OLD_MEMBER = AlarmKind("policy-old-rules", check="policy")
 def check(tables: Tables, network: Network, rules: Iterable[Rule]) -> None:
     """Raise Conflict if a member would ignore one of a network's new rules."""
     members, gone = tables.members.values(), tables.gone()
-    if network.driver == "bridge" or not capabilities.lacking(CAPABILITY, members, gone):
+    if network.driver == "bridge" or not capabilities.members_lacking(CAPABILITY, members, gone):
         return
     if any(_is_new(permit) for rule in rules for permit in expand(rule, {})):
         action = "add a rule for a domain, the internet or a protocol other than TCP, UDP and ICMP"
@@ -29,7 +29,7 @@ def check(tables: Tables, network: Network, rules: Iterable[Rule]) -> None:
 
 def update_alarm(tables: Tables, alarms: Alarms, policies: Policies) -> None:
     """Raise an alarm while a member ignores some rules, as it does after a rollback."""
-    old = capabilities.lacking(CAPABILITY, tables.members.values(), tables.gone())
+    old = capabilities.members_lacking(CAPABILITY, tables.members.values(), tables.gone())
     affected = sorted(
         tables.networks[id_].name
         for id_, policy in policies.networks.items()

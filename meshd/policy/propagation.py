@@ -27,7 +27,7 @@ QUERY = Query("policy-has", _Stamps, str)
 def policy_hosts(tables: Tables) -> set[HostId]:
     """Return the hosts whose version of meshd supports network policy, including unreachable hosts."""
     gone = tables.gone()
-    old = capabilities.lacking(CAPABILITY, tables.members.values(), gone)
+    old = capabilities.members_lacking(CAPABILITY, tables.members.values(), gone)
     return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
 
 

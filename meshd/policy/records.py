@@ -43,13 +43,13 @@ def kind_of(entry: Entry, *, local: bool) -> Kind:
     return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
 
 
-def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
+def entry_record(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
     """Build the record that adds a rule or an isolation. ``before`` is its earlier record or tombstone."""
     version = edits.update(before, writer, now_ms)
-    return edits.building_on(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
+    return edits.with_ancestry(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
 
 
-def ended(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
+def tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
     """Return the tombstone of a record. ``staying`` are the isolations that remain on its network.
 
     Without ``now_ms``, the tombstone outranks only this version of the record, and no later addition.
@@ -59,7 +59,7 @@ def ended(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: i
         after = tuple(sorted((each.id, each.version.counter) for each in staying))
         body = msgspec.structs.replace(body, after=after)
     version = edits.update(item, writer, now_ms)
-    return edits.building_on(item, Item(item.kind, item.id, version, body, dead=True))
+    return edits.with_ancestry(item, Item(item.kind, item.id, version, body, dead=True))
 
 
 class Update(NamedTuple):

@@ -17,10 +17,10 @@ from meshd.policy.selectors import (
     KEYWORDS,
     Form,
     Selector,
-    excepting,
     parse_end,
     parse_ports,
     parse_selector,
+    with_exceptions,
 )
 from meshd.state.networks import allowed
 from meshd.state.networks.lan import LAN_DRIVERS
@@ -44,7 +44,7 @@ def rule_of(
     if exceptions and not any(end.form is Form.INTERNET for end in ends):
         what = f"a rule from {source} to {destination} cannot have exceptions"
         raise BadRequest(what, f"only the selector {INTERNET_WORD} can leave addresses out")
-    ends = [excepting(end, exceptions) if end.form is Form.INTERNET else end for end in ends]
+    ends = [with_exceptions(end, exceptions) if end.form is Form.INTERNET else end for end in ends]
     return Rule(network, str(ends[0]), str(ends[1]), tuple(map(str, parse_ports(ports))))
 
 
@@ -151,7 +151,7 @@ def direction_of(isolation: Isolation) -> str:
     return EGRESS if isolation.egress else INGRESS
 
 
-def described(entry: Entry) -> str:
+def describe_entry(entry: Entry) -> str:
     """Describe a rule or an isolation in a few words."""
     if isinstance(entry, Rule):
         source, destination, exceptions = spelling.of_rule(entry)

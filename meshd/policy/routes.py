@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from meshd.http.route import SWITCH, Call, Made, Query, Route
+from meshd.http.route import SWITCH, Call, CreateResult, Query, Route
 from meshd.model import Rule
 from meshd.networks import networks
 from meshd.policy import denied, records, scenes, spelling
@@ -88,7 +88,10 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
 
 
 def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
-    id_, network = records.id_of(entry).hex(), tables.networks.shown(entry.network) or entry.network.hex()
+    id_, network = (
+        records.id_of(entry).hex(),
+        tables.networks.display_name(entry.network) or entry.network.hex(),
+    )
     if isinstance(entry, Rule):
         source, to, exceptions = spelling.of_rule(entry, policies.of(entry.network).services)
         return PolicyEntry(
@@ -111,10 +114,10 @@ def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
     )
 
 
-def _made(tables: Tables, policies: Policies, edited: Edited) -> Made[PolicyChange]:
+def _made(tables: Tables, policies: Policies, edited: Edited) -> CreateResult[PolicyChange]:
     notes = scenes.notes_on(tables, policies, edited.entries)
     shown = [_show(tables, policies, each) for each in edited.entries]
-    return Made(PolicyChange(shown, edited.warnings, notes), edited.changed)
+    return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
 def _network(tables: Tables, call: Call) -> bytes | None:
@@ -136,7 +139,7 @@ async def _list_policy(tables: Tables, policies: Policies, editor: Editor, call:
 
 async def _isolate_endpoints(
     tables: Tables, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
-) -> Made[PolicyChange]:
+) -> CreateResult[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
     edited = await editor.isolate(
         body.network,
@@ -151,7 +154,7 @@ async def _isolate_endpoints(
 
 async def _add_rule(
     tables: Tables, policies: Policies, editor: Editor, call: Call, body: AllowRequest
-) -> Made[PolicyChange]:
+) -> CreateResult[PolicyChange]:
     """Allow connections from one selector to another."""
     edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
     return _made(tables, policies, edited)

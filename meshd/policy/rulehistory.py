@@ -17,12 +17,12 @@ def split(edit: Item) -> list[Item]:
     if not edits.is_live_rule(edit):
         return [edit]
     if (seen := edits.seen_by(edit)) == [edit.version]:
-        return [edits.bare(edit)]
+        return [edits.without_metadata(edit)]
     history = RuleHistory(tuple((*version,) for version in seen))
-    return [Item(Kind.RULE_HISTORY, edit.id, edit.version, history), edits.bare(edit)]
+    return [Item(Kind.RULE_HISTORY, edit.id, edit.version, history), edits.without_metadata(edit)]
 
 
-def joined(tables: Tables, edit: Item) -> Item:
+def with_history(tables: Tables, edit: Item) -> Item:
     """Return a stored edit with the list of the versions that it builds on, if that is known."""
     if not edits.is_live_rule(edit):
         return edit

@@ -15,7 +15,7 @@ from meshd.plan.firewall import isolates_ports
 from meshd.policy import domains, requests, spelling
 from meshd.policy.context import PolicyContext
 from meshd.policy.decide import Policy
-from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, short_id
+from meshd.policy.examine import FlowEnd, Outcome, PolicySnapshot, explain, short_id, unmatched_note
 from meshd.policy.newrules import CAPABILITY
 from meshd.policy.others import Flows, OtherPolicy
 from meshd.policy.peers import Role, address_peer, endpoint_peer
@@ -36,7 +36,7 @@ from meshd.policy.selectors import (
     prefix_of,
 )
 from meshd.policy.suggest import Suggester
-from meshd.policy.unmatched import advice, no_match, shadowed, unmatched
+from meshd.policy.unmatched import advice, keyword_note, no_match, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import labels
@@ -64,7 +64,9 @@ class Judgement(msgspec.Struct, frozen=True):
     network_policies: list[str] = []
 
 
-def scene_of(ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
+def snapshot_of(
+    ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoint] | None = None
+) -> PolicySnapshot:
     """Collect a network's policy, services and ``endpoints`` (by default all), for judging flows."""
     cluster = ctx.cluster
     if endpoints is None:
@@ -72,7 +74,9 @@ def scene_of(ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoin
     published = {each.name: each.published for each in ctx.service_table.on(network).values()}
     policy = ctx.policies.of(network)
     hosts = host_addresses(cluster.hosts.values())
-    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), published, hosts)
+    return PolicySnapshot(
+        cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), published, hosts
+    )
 
 
 async def _resolved(
@@ -159,7 +163,7 @@ async def judge_with_lookups(
     )
 
 
-def _flows(scene: Scene, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
+def _flows(scene: PolicySnapshot, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
     """Spell out the flows between two selectors as addresses, with a service's backends in its place."""
 
     def addresses(end: Selector) -> Iterator[tuple[str, Ports]]:
@@ -180,14 +184,14 @@ def _flows(scene: Scene, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
 
 def _question(
     ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool
-) -> tuple[NetworkId, Scene, tuple[Selector, Selector], Ports] | Judgement:
+) -> tuple[NetworkId, PolicySnapshot, tuple[Selector, Selector], Ports] | Judgement:
     """Parse the arguments of `policy test`, and find their network. Without one, return the verdict."""
     cluster = ctx.cluster
     ends = parse_end(source), parse_end(destination)
     requests.check_caller(ends[0])
     ports = parse_port(port) if port else ALL_PORTS
     among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
-    scenes = {id_: scene_of(ctx, id_) for id_ in among}
+    scenes = {id_: snapshot_of(ctx, id_) for id_ in among}
     homes = [{id_ for id_ in among if _is_on(end, scenes[id_])} for end in ends]
     for end, home in zip(ends, homes, strict=True):
         if not home and end.form in BY_NAME and not future:
@@ -200,14 +204,14 @@ def _question(
         return Judgement(False, f"{source} and {destination} share no network, and networks are kept apart")
     found = set(among) if network else homes[0] & homes[1] or homes[0] | homes[1]
     if len(found) != 1:
-        choices = " or ".join(sorted(f"--network {cluster.networks.shown(id_)}" for id_ in found))
+        choices = " or ".join(sorted(f"--network {cluster.networks.display_name(id_)}" for id_ in found))
         raise Conflict(
             f"cannot tell which network {source} and {destination} are on", f"add {choices or '--network'}"
         )
     (id_,) = found
     if not future and (absent := unmatched(ends, scenes[id_].endpoints, scenes[id_].policy.services)):
         raise NotFound(
-            no_match(cluster.networks.shown(id_) or "", absent) + advice(absent[0]),
+            no_match(cluster.networks.display_name(id_) or "", absent) + advice(absent[0]),
             "to test an endpoint that is not running, add --future",
         )
     return id_, scenes[id_], ends, ports
@@ -224,7 +228,7 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     if source is None:
         found = judge(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
         return Ruling(found.allowed, found.reason, found.remedy)
-    scene = scene_of(ctx, source.network, None if target is None else [target])
+    scene = snapshot_of(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
         scene = scene._replace(
             resolved=await _resolved(ctx.cluster, ctx.policies, source.network, [source], parse_selector(ip))
@@ -233,7 +237,7 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     if any(each.imagined for each in called):
         return None
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
-    caller = Party(source.name, endpoint_peer(source, own))
+    caller = FlowEnd(source.name, endpoint_peer(source, own))
     ports = Ports(UDP if flow.udp else TCP, flow.port, flow.port) if flow.port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
     found = _judgement(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
@@ -245,11 +249,11 @@ def notes_on(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> li
     first, network = entries[0], entries[0].network
     if network not in tables.networks:
         return []
-    shown, services = tables.networks.shown(network) or "", policies.of(network).services
+    shown, services = tables.networks.display_name(network) or "", policies.of(network).services
     endpoints = [tables.endpoints[id_] for id_ in tables.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]
-        return shadowed(ends, endpoints, services) + [
+        return keyword_note(ends, endpoints, services) + [
             f"{no_match(shown, [each])}, so this allows only endpoints that start later{advice(each)}"
             for each in unmatched(ends, endpoints, services)
         ]
@@ -261,7 +265,7 @@ def notes_on(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> li
     return [f"{no_match(shown, selectors)}, {later}{advice(selectors[0])}"]
 
 
-def _is_on(selector: Selector, scene: Scene) -> bool:
+def _is_on(selector: Selector, scene: PolicySnapshot) -> bool:
     """Return whether a selector refers to any of a network's endpoints, services, rules or subnets."""
     if selector.form is Form.PREFIX:
         prefix = prefix_of(selector)
@@ -280,13 +284,13 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
 def _judgement(
     tables: Tables,
     id_: NetworkId,
-    scene: Scene,
+    scene: PolicySnapshot,
     outcomes: list[Outcome],
     asked: Sequence[Selector | None],
     ports: Ports,
 ) -> Judgement:
     """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
-    network = tables.networks.shown(id_) or ""
+    network = tables.networks.display_name(id_) or ""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):
@@ -294,7 +298,7 @@ def _judgement(
     worst = max(outcomes, key=lambda each: [*map(bool, each.verdict[:3])])
     verdict, reason, remedy = worst.verdict, explain(worst), ""
     if verdict.dropped or verdict.audited:
-        reason += _near_miss(
+        reason += _describe_near_miss(
             scene.policy, worst, [tables.endpoints[each] for each in tables.endpoints.on(id_)]
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
@@ -302,7 +306,7 @@ def _judgement(
     by_name = any(scene.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
     if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not by_name:
         reason += ", if the name has a public address"
-    if note := imagined_note([worst]):
+    if note := unmatched_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
     known = (endpoint_peer(tables.endpoints[each]) for each in tables.endpoints.on(id_))
@@ -321,7 +325,7 @@ def _judgement(
     )
 
 
-def _near_miss(policy: Policy, denied: Outcome, endpoints: Sequence[Endpoint]) -> str:
+def _describe_near_miss(policy: Policy, denied: Outcome, endpoints: Sequence[Endpoint]) -> str:
     """Describe a rule that would allow a denied flow but for one selector, or return "" if there is none.
 
     The selector must resemble the endpoint's labels or name, or else match no endpoint at all.

@@ -90,7 +90,7 @@ def parse_selector(text: str) -> Selector:
     if lower.startswith(DOMAIN_PREFIX):
         return Selector(Form.DOMAIN, _parse_domain(text[len(DOMAIN_PREFIX) :]))
     if lower.partition("-")[0] == INTERNET.value:
-        return excepting(INTERNET, lower.split("-")[1:])
+        return with_exceptions(INTERNET, lower.split("-")[1:])
     name = lower.removeprefix(NAME_PREFIX)
     if name == lower and (":" in text or "/" in text or _NUMERIC.fullmatch(text)):
         return Selector(Form.PREFIX, _parse_prefix(text))
@@ -129,7 +129,7 @@ def domain_patterns(name: str) -> Iterator[Selector]:
         yield Selector(Form.DOMAIN, WILDCARD + name)
 
 
-def excepting(selector: Selector, texts: Sequence[str]) -> Selector:
+def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
     """Return an INTERNET selector with further addresses or CIDRs left out. Raises BadRequest."""
     added = (_parse_prefix(each, "an exception is an address or a CIDR") for each in texts)
     prefixes = {*exceptions_of(selector), *map(ipaddress.ip_network, added)}

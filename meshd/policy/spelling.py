@@ -17,7 +17,7 @@ from meshd.policy.selectors import INTERNET, INTERNET_WORD, NAME_PREFIX, SERVICE
 _NAMED = NAME_PREFIX + INTERNET_WORD
 
 
-class Words(NamedTuple):
+class RuleWords(NamedTuple):
     """The ends of a rule as `policy allow` and the files of `apply` take them."""
 
     source: str
@@ -25,7 +25,7 @@ class Words(NamedTuple):
     exceptions: tuple[str, ...] = ()
 
 
-def of_rule(rule: Rule, services: Container[str] = ()) -> Words:
+def of_rule(rule: Rule, services: Container[str] = ()) -> RuleWords:
     """Return the words for a rule, given the names of its network's services."""
     ends, exceptions = [], list[str]()
     for text in (rule.source, rule.destination):
@@ -36,7 +36,7 @@ def of_rule(rule: Rule, services: Container[str] = ()) -> Words:
             exceptions += text.split("-")[1:]
         else:
             ends.append(text)
-    return Words(ends[0], ends[1], tuple(exceptions))
+    return RuleWords(ends[0], ends[1], tuple(exceptions))
 
 
 def of_selector(selector: Selector) -> str:
@@ -60,7 +60,7 @@ def existing(rule: Rule, rules: Container[bytes], services: Container[str] = ())
     return earlier if records.id_of(earlier) in rules and records.id_of(rule) not in rules else rule
 
 
-def kept_meaning(asked: Rule, rule: Rule) -> list[str]:
+def keyword_warning(asked: Rule, rule: Rule) -> list[str]:
     """Return a warning if ``existing`` has taken the keyword in the rule ``asked`` for a name."""
     if rule == asked or INTERNET.value not in (asked.source, asked.destination):
         return []

@@ -86,7 +86,7 @@ class PolicyTables(Ruleset):
         policies.listeners.append(self._policy_changed)
         self.defer(self._put_tracking)
 
-    def starting(self, read: Callable[[str], Elements]) -> Elements:
+    def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
         """Return the tracked connections that new tables start with."""
         return self.restore(read, {port.name for port in [*self.ports.values()]})
 

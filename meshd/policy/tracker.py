@@ -115,20 +115,20 @@ def unwanted(
     for entry, usage in entries.items():
         if port_of(entry) not in existing:
             yield entry
-        elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _halves(entry, entries)):
+        elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _half_closed_elements(entry, entries)):
             yield from (entry, *halves)
         elif entry.set in LASTING:
             by_set[entry.set][port_of(entry)].append(entry)
     for by_port in by_set.values():
-        share = _share([*map(len, by_port.values())], most)
+        share = _fair_limit([*map(len, by_port.values())], most)
         for own in (each for each in by_port.values() if len(each) > share):
             for entry in _least_needed(own, entries, share // 2)[: len(own) - share]:
-                yield from (entry, *_halves(entry, entries))
+                yield from (entry, *_half_closed_elements(entry, entries))
 
 
 def _least_needed(own: list[Element], entries: Mapping[Element, Usage], per_peer: int) -> list[Element]:
     """Sort one port's entries: those beyond a peer's ``per_peer`` first, then half-closed, then idle ones."""
-    ranked = sorted(own, key=lambda each: (not _halves(each, entries), entries[each].expires_s))
+    ranked = sorted(own, key=lambda each: (not _half_closed_elements(each, entries), entries[each].expires_s))
     left = Counter(key_fields(each, SETS)[1] for each in own)
     excess: list[Element] = []
     others: list[Element] = []
@@ -139,13 +139,13 @@ def _least_needed(own: list[Element], entries: Mapping[Element, Usage], per_peer
     return excess + others
 
 
-def _halves(entry: Element, entries: Container[Element]) -> list[Element]:
+def _half_closed_elements(entry: Element, entries: Container[Element]) -> list[Element]:
     """Return the elements that mark a TCP connection as half-closed."""
     marks = (Element(name, entry.key) for name in HALF_CLOSED if entry.set.startswith("open"))
     return [each for each in marks if each in entries]
 
 
-def _share(counts: list[int], most: int) -> int:
+def _fair_limit(counts: list[int], most: int) -> int:
     """Return the highest limit for each count that keeps their sum within ``most``, but at least 1."""
     left = len(counts)
     for count in sorted(counts):

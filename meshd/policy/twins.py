@@ -39,7 +39,7 @@ from meshd.services import manage, spec
 from meshd.services.context import ServiceContext
 from meshd.services.table import ServiceTable, service_id
 from meshd.state import edits
-from meshd.state.networks.lan import asked_options
+from meshd.state.networks.lan import user_options
 from meshd.state.store import Change
 
 log = structlog.get_logger("meshd.policy")
@@ -59,13 +59,13 @@ TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
 def warnings(tables: Tables, service_table: ServiceTable, policies: Policies) -> list[str]:
     """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
     return [
-        f"{tables.networks.shown(pair.twin)} is left out: "
-        + _alarm(tables, pair, obstacle(tables, service_table, policies, pair)).text
+        f"{tables.networks.display_name(pair.twin)} is left out: "
+        + _alarm(tables, pair, why_unmergeable(tables, service_table, policies, pair)).text
         for pair in twins.pairs(tables)
     ]
 
 
-def obstacle(tables: Tables, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
+def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
     """Return why a twin cannot be merged into its keeper, or "" if it can."""
     twin, keeper = (tables.networks[id_] for id_ in pair)
     if any(tables.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
@@ -82,7 +82,7 @@ def obstacle(tables: Tables, service_table: ServiceTable, policies: Policies, pa
     try:
         if policy.isolations or policy.rules:
             requests.check_enforceable(keeper)
-        for service in _operators(service_table.on(pair.twin).values()):
+        for service in _operator_services(service_table.on(pair.twin).values()):
             settings, other = spec.settings_of(service), service_table.named(pair.keeper, service.name)
             spec.check_network(keeper, settings)
             if other is not None and spec.settings_of(other) != settings:
@@ -98,7 +98,7 @@ def obstacle(tables: Tables, service_table: ServiceTable, policies: Policies, pa
     return ""
 
 
-def _operators(services: Iterable[Service]) -> list[Service]:
+def _operator_services(services: Iterable[Service]) -> list[Service]:
     """Leave out the services that containers declare: those follow their containers."""
     return [service for service in services if service.manual or not service.label]
 
@@ -123,10 +123,10 @@ def _has_old_policy(tables: Tables, pair: Pair) -> bool:
     """
     stored = (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION))
     own = [item for item in stored if getattr(item.body, "network", None) == pair.twin]
-    has_new_isolation = any(map(edits.is_listing, own))
+    has_new_isolation = any(map(edits.has_ancestry, own))
     for item in own:
         body = item.body
-        is_new = has_new_isolation if isinstance(body, Rule) else edits.is_listing(item)
+        is_new = has_new_isolation if isinstance(body, Rule) else edits.has_ancestry(item)
         if isinstance(body, records.Entry) and not is_new:
             id_ = records.id_of(msgspec.structs.replace(body, network=pair.keeper))
             if (there := tables.store.get(item.kind, id_)) is None or there.dead:
@@ -144,7 +144,7 @@ def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
 
 
 def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
-    name, shown = tables.networks[pair.keeper].name, tables.networks.shown(pair.twin)
+    name, shown = tables.networks[pair.keeper].name, tables.networks.display_name(pair.twin)
     summary = f"two networks are called {name}, and {shown} is not merged into {name}"
     summary += f": {why}" if why else " yet"
     if tables.has_containers(pair.twin):
@@ -226,7 +226,7 @@ class Merger:
             pair
             for pair in twins.pairs(cluster)
             if self._due(pair)
-            and not obstacle(cluster, self._service_ctx.service_table, self._policies, pair)
+            and not why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
         ]
         synced = await _sync(
             cluster, cluster.peers, {host for pair in ready for host in twins.owners(cluster, pair.twin)}
@@ -259,7 +259,7 @@ class Merger:
         for twin in before.keys() - self._rounds.keys():
             cluster.alarms.clear(TWINS, text_id(twin))
         for pair in found:
-            why = obstacle(cluster, self._service_ctx.service_table, self._policies, pair)
+            why = why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
                 failure = self._failures.get(pair.twin, _Failure())
                 cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
@@ -292,7 +292,7 @@ async def _merge(
     """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
 
     def possible() -> bool:
-        return pair in twins.pairs(cluster) and not obstacle(
+        return pair in twins.pairs(cluster) and not why_unmergeable(
             cluster, service_ctx.service_table, policies, pair
         )
 
@@ -352,9 +352,9 @@ def _copies(tables: Tables, node: Node, pair: Pair, kind: Kind) -> list[Item]:
             continue
         body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
         copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
-        if tables.store.newer(copy):
+        if tables.store.is_newer(copy):
             # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
-            copies.append(node.authority.vouch(copy))
+            copies.append(node.authority.countersign(copy))
     return copies
 
 
@@ -362,7 +362,7 @@ def _missing_services(tables: Tables, pair: Pair) -> list[Service]:
     """List the twin's services that the keeper lacks. After the merge, a removed service stays removed."""
     bodies = (item.body for item in tables.store.live(Kind.SERVICE))
     found = []
-    for service in _operators(b for b in bodies if isinstance(b, Service) and b.network == pair.twin):
+    for service in _operator_services(b for b in bodies if isinstance(b, Service) and b.network == pair.twin):
         there = tables.store.get(Kind.SERVICE, service_id(pair.keeper, service.name))
         if there is None or (there.dead and pair.twin in tables.networks):
             found.append(service)
@@ -387,7 +387,7 @@ def _lost_settings(twin: Network, keeper: Network) -> list[str]:
     """List the settings in which a merged twin differed from its keeper, except automatic ones."""
     fields = ("driver", "internal", "host_access", "broadcast", "ip_range", "exclude")
     found = [field.replace("_", "-") for field in fields if getattr(twin, field) != getattr(keeper, field)]
-    return found + sorted({key for key, _ in asked_options(twin).items() ^ asked_options(keeper).items()})
+    return found + sorted({key for key, _ in user_options(twin).items() ^ user_options(keeper).items()})
 
 
 def _announce(tables: Tables, events: EventBus, change: Change) -> None:

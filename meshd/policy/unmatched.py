@@ -21,7 +21,7 @@ def unmatched(
     selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Mapping[str, Served]
 ) -> list[Selector]:
     """Return those of ``selectors`` that name labels, an endpoint or a service, but match no endpoint."""
-    meanings = {each: _meanings(each, services) for each in selectors if each.form in BY_IDENTITY}
+    meanings = {each: _interpretations(each, services) for each in selectors if each.form in BY_IDENTITY}
     index = SelectorIndex()
     for each in {each for found in meanings.values() for each in found}:
         index.count(each, 1)
@@ -29,14 +29,14 @@ def unmatched(
     return [selector for selector, found in meanings.items() if used.isdisjoint(found)]
 
 
-def _meanings(selector: Selector, services: Mapping[str, Served]) -> list[Selector]:
+def _interpretations(selector: Selector, services: Mapping[str, Served]) -> list[Selector]:
     if selector.form is not Form.NAME_OR_SERVICE:
         return [selector]
     service = services.get(selector.value)
     return [Selector(Form.NAME, selector.value), *([service.backends] if service else [])]
 
 
-def shadowed(
+def keyword_note(
     selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Container[str]
 ) -> list[str]:
     """Return a note if the keyword ``internet`` is used where an endpoint or a service has that name."""

@@ -180,11 +180,11 @@ class Cluster(LiveTables):
             attachments=self.attachments,
             vxlan_port=self.settings.vxlan.port,
             gossip_port=self.bound.port,
-            aged=self.aged,
+            long_failed=self.aged,
             open_forward=self.settings.firewall.open_forward,
             enable_forwarding=self.settings.firewall.enable_forwarding,
             bridges=self.bridges,
-            kept=self.kept,
+            unrecorded_networks=self.kept,
             bridge_netfilter=self.bridge_netfilter,
         )
         for extend in self.hooks.extend_view:
@@ -268,7 +268,7 @@ class Cluster(LiveTables):
             self.writer.journal(change.item)
         if change.key.kind != Kind.ENDPOINT:
             self._follow(change, event.source)
-        elif screened := running.screen(self, self.held, change):
+        elif screened := running.visible_change(self, self.held, change):
             self._follow(screened, event.source)
 
     def let_go(self, endpoint: EndpointId) -> None:

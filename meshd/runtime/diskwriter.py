@@ -25,14 +25,14 @@ class DiskWriter:
     """Batches commits from many tasks, so that they share one fdatasync.
 
     On a full disk, only commits that delete records succeed. They use disk space that was set aside for them
-    (Journal.keep_reserve). Other commits fail until that space can be set aside again.
+    (Journal.reserve_space). Other commits fail until that space can be set aside again.
     """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._worker = Worker("meshd-disk")
         self.trouble = ""  # the current write error, or "" if the disk works
-        self._notes: dict[Key, Entry] = {}
+        self._deferred: dict[Key, Entry] = {}
         self._waiters: list[_Waiter] = []
         self._wake = trio.Event()
         self._awaited = trio.Event()
@@ -66,15 +66,15 @@ class DiskWriter:
         if not waiter.written:
             raise Unavailable("this daemon is stopping; nothing was changed", "try again once it is running")
 
-    def note(self, entry: Entry) -> None:
+    def write_later(self, entry: Entry) -> None:
         """Queue a journal entry without waiting for the write. Use it for records that peers can resend.
 
         Only the latest entry for each record is kept, so the queue grows no larger than the store even if the
         disk fails for hours.
         """
         key = entry.key if isinstance(entry, Item) else entry
-        self._notes.pop(key, None)
-        self._notes[key] = entry
+        self._deferred.pop(key, None)
+        self._deferred[key] = entry
         self._wake.set()
 
     def compact_soon(self) -> None:
@@ -82,13 +82,13 @@ class DiskWriter:
         self._compact_above = -1
         self._wake.set()
 
-    def keep_reserve(self) -> None:
+    def reserve_space(self) -> None:
         """Set aside disk space, so that records can be deleted on a full disk. Blocks; call at start-up.
 
         If the space cannot be set aside, the error is stored in ``trouble``.
         """
         try:
-            self._journal.keep_reserve()
+            self._journal.reserve_space()
         except OSError as error:
             self.trouble = error.strerror or str(error)
 
@@ -129,19 +129,19 @@ class DiskWriter:
 
     async def _write(self) -> None:
         waiters = [*self._waiters]
-        noted, self._notes = self._notes, {}
+        noted, self._deferred = self._deferred, {}
         batch = [entry for waiter in waiters for entry in waiter.entries]
         error: OSError | None = None
         try:
             if self.trouble:
-                await self._worker.run(self._journal.keep_reserve)
+                await self._worker.run(self._journal.reserve_space)
             if noted or batch:
                 await self._worker.run(self._journal.append, [*noted.values(), *batch])
             self.trouble = ""
         except OSError as refused:
             error = refused
             self.trouble = refused.strerror or str(refused)
-            self._notes = noted | self._notes
+            self._deferred = noted | self._deferred
         written = waiters if error is None else await self._write_releases(waiters, error)
         for waiter in waiters:
             waiter.written = waiter in written
@@ -154,12 +154,12 @@ class DiskWriter:
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
         """On a full disk, write commits that only delete records to the reserved space, and return them."""
-        releases = [waiter for waiter in waiters if waiter.gives_up]
+        releases = [waiter for waiter in waiters if waiter.only_deletes]
         if not releases or error.errno not in _FULL:
             return []
         entries = [entry for waiter in releases for entry in waiter.entries]
         try:
-            await self._worker.run(self._journal.spend_reserve)
+            await self._worker.run(self._journal.release_reserve)
             await self._worker.run(self._journal.append, entries)
         except OSError:
             return []
@@ -177,7 +177,7 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 class _Waiter:
     def __init__(self, entries: list[Entry], then: Callable[[], None]) -> None:
         # True if the commit only deletes records, so that it may use the reserved space on a full disk.
-        self.gives_up = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)
+        self.only_deletes = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)
         self.entries = entries
         self.then = then
         self.done = trio.Event()

@@ -30,7 +30,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
 from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.swim.members import State
@@ -54,7 +54,7 @@ class EventLog:
         self._cluster = cluster
         self._table = names.table(cluster.settings.vxlan.port)
         self.repairs: Counter[str] = Counter()  # the number of repaired kernel objects of each kind
-        self.fights = 0  # the number of kernel objects that another program keeps changing
+        self.flapping_objects = 0  # the number of kernel objects that another program keeps changing
 
     # --- the kernel -----------------------------------------------------------------------------------------
     def repaired(self, objects: Iterable[kinds.Named]) -> None:
@@ -65,7 +65,7 @@ class EventLog:
         log.warning("kernel repaired", count=len(named), objects=shown)
         self._publish("kernel-repaired", count=len(named), objects=shown)
 
-    def passed_through(self, chain: Chain, added: bool) -> None:
+    def accept_rules_changed(self, chain: Chain, added: bool) -> None:
         """Report that accept rules were added to, or removed from, another firewall's forward chain."""
         if added:
             log.info("added accept rules to another firewall that drops forwarded packets", chain=str(chain))
@@ -76,7 +76,7 @@ class EventLog:
     def report_flapping(self, objects: Set[kinds.Named]) -> None:
         """Raise or clear the alarm about kernel objects that another program keeps changing."""
         alarms = self._cluster.alarms
-        self.fights = len(objects)
+        self.flapping_objects = len(objects)
         if not objects:
             alarms.clear(FIGHT)
             self._publish("kernel-fight-over")
@@ -105,8 +105,8 @@ class EventLog:
                     self.network_updated(item_id, self._cluster.networks.get(item_id, body))
                 elif body is None and isinstance(last := was or (now and now.body), Network | Removed):
                     self._publish("network-removed", network=last.name, id=text_id(item_id))
-                    for space in (item_id, singles_of(item_id)):
-                        self.contradictions(space)
+                    for space in (item_id, pseudo_network_id(item_id)):
+                        self.report_double_grants(space)
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 former = was.host if isinstance(was, Endpoint) else before.origin if before else None
                 if isinstance(body, Endpoint) and former not in (None, bytes(ID_BYTES), body.host):
@@ -123,7 +123,7 @@ class EventLog:
         name, id_, labels = network.name, text_id(network_id), network.labels
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
-    def contradictions(self, network_id: NetworkId) -> None:
+    def report_double_grants(self, network_id: NetworkId) -> None:
         """Raise an alarm for each address range of the network that was granted to two owners.
 
         Each conflict is reported once, and stays in ``status`` until the network is removed.
@@ -132,12 +132,12 @@ class EventLog:
         for bad in cluster.grants.quarantined(network_id):
             grants = f"{bad.grants[0].hex()} {bad.grants[1].hex()}"
             removed = (item.id for item in cluster.store.all(Kind.NETWORK) if item.dead)
-            if any(network_id in (id_, singles_of(id_)) for id_ in removed):
+            if any(network_id in (id_, pseudo_network_id(id_)) for id_ in removed):
                 cluster.alarms.clear(QUARANTINE, grants)
                 continue
             if cluster.alarms.is_active(QUARANTINE, grants):
                 continue
-            names = {singles_of(id_): network.name for id_, network in cluster.networks.items()}
+            names = {pseudo_network_id(id_): network.name for id_, network in cluster.networks.items()}
             network = cluster.networks.get(network_id)
             name = network.name if network is not None else names.get(network_id, text_id(network_id))
             one, other = (cluster.host_name(holder) for holder in bad.holders)
@@ -232,7 +232,7 @@ def hooks(events: EventLog) -> Hooks:
 
     def grant_stored(change: Change) -> None:
         if isinstance(change.body, Grant):
-            events.contradictions(change.body.network)
+            events.report_double_grants(change.body.network)
 
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(
@@ -246,6 +246,6 @@ def hooks(events: EventLog) -> Hooks:
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
             reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
             reports.KernelFight: lambda event: events.report_flapping(event.objects),
-            reports.ForwardAcceptsChanged: lambda event: events.passed_through(*event),
+            reports.ForwardAcceptsChanged: lambda event: events.accept_rules_changed(*event),
         },
     )

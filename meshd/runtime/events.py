@@ -22,14 +22,14 @@ class EventBus:
 
     def __init__(self, wall: Callable[[], float]) -> None:
         self._wall = wall
-        self._kept: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        self._recent: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._queues: dict[object, deque[Event]] = {}
         self._subscribers = trio.lowlevel.ParkingLot()  # the subscribers that are waiting for an event
 
     def publish(self, kind: str, **fields: Any) -> None:
         """Record an event and deliver it to all subscribers. Call from the trio thread."""
         event: Event = {"time": self._wall(), "kind": kind, **fields}
-        self._kept.append(event)
+        self._recent.append(event)
         for queue in self._queues.values():
             if len(queue) >= 2 * EVENTS_KEPT:
                 queue.clear()
@@ -37,14 +37,14 @@ class EventBus:
             queue.append(event)
         self._subscribers.unpark_all()
 
-    def kept(self) -> list[Event]:
+    def recent(self) -> list[Event]:
         """Return the last events, oldest first."""
-        return list(self._kept)
+        return list(self._recent)
 
     async def follow(self) -> AsyncGenerator[Event, None]:
         """Yield the kept events, and then new ones until the generator is closed."""
         subscriber = object()
-        queue = self._queues[subscriber] = deque(self._kept)
+        queue = self._queues[subscriber] = deque(self._recent)
         try:
             while True:
                 while queue:

@@ -24,7 +24,7 @@ from meshd.kernel.netlink.netlink import enlarge_receive_buffer
 from meshd.model import Address
 from meshd.node import Node, NodeEvent
 from meshd.runtime import sockets, wakeups
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from meshd.wire import filter as packet_filter
 
 log = structlog.get_logger()
@@ -75,29 +75,33 @@ class Gossip:
     """Drives one Node with a UDP socket and a timer."""
 
     def __init__(
-        self, node: Node, sock: socket.socket, on_event: Callable[[NodeEvent], None], loop: Loop | None = None
+        self,
+        node: Node,
+        sock: socket.socket,
+        on_event: Callable[[NodeEvent], None],
+        loop: Heartbeat | None = None,
     ) -> None:
         self.node = node
-        self._loop = loop or Loop()
+        self._loop = loop or Heartbeat()
         self._every_s = self._loop.every_s
         self._sock = sock
         self._on_event = on_event
         self._timer = trio.CancelScope()
-        self._unsent = (-math.inf, "")  # time and text of the last send error
+        self._last_send_error = (-math.inf, "")  # time and text of the last send error
         self.unsent_to: Address | None = None  # the destination of the last datagram that could not be sent
         self.sent = self.received = self.send_errors = 0
         self._pumping = False
         # The tag of this host's session, which a datagram must carry to pass the socket filter.
         self._tag = b""
         self._receive_bytes = DATAGRAM_MAX_BYTES
-        self._unfragmented = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
+        self._dont_fragment_options = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
         if sock.family == socket.AF_INET6:  # IPv6 fragments at the sender unless DONTFRAG is set
-            self._unfragmented = [
+            self._dont_fragment_options = [
                 (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
                 (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
             ]
-        self._as_usual = [
-            (level, name, sock.getsockopt(level, name)) for level, name, _ in self._unfragmented
+        self._default_options = [
+            (level, name, sock.getsockopt(level, name)) for level, name, _ in self._dont_fragment_options
         ]
 
     def now(self) -> float:
@@ -106,13 +110,13 @@ class Gossip:
 
     def trouble(self) -> str:
         """Return the last send error if it happened within SEND_ERROR_TOLD_S, otherwise an empty string."""
-        when, what = self._unsent
+        when, what = self._last_send_error
         return what if self.now() - when < SEND_ERROR_TOLD_S else ""
 
     def underlay(self, mtu: int) -> None:
         """Set the underlay's MTU, which limits the size of the path MTU probes that are sent and received."""
         self._receive_bytes = max(DATAGRAM_MAX_BYTES, mtu)
-        self.node.underlay(mtu, self.now())
+        self.node.set_underlay_mtu(mtu, self.now())
         self.pump()
 
     def rebind(self, sock: socket.socket) -> None:
@@ -159,7 +163,7 @@ class Gossip:
             self.send_errors += 1
             self.unsent_to = address
             times, words = self.send_errors, error.strerror
-            self._unsent = self.now(), f"a datagram to {address} could not be sent: {words}"
+            self._last_send_error = self.now(), f"a datagram to {address} could not be sent: {words}"
             if times & (times - 1) == 0:
                 log.warning("datagram not sent", to=str(address), error=words, times=times)
 
@@ -168,14 +172,14 @@ class Gossip:
 
         They use the gossip socket, so that filtering, keys and replies work as for any other datagram.
         """
-        for option in self._unfragmented:
+        for option in self._dont_fragment_options:
             self._sock.setsockopt(*option)
         try:
             for datagram, address in probes:
                 with contextlib.suppress(OSError):
                     self._sock.sendto(datagram, tuple(address))
         finally:
-            for option in self._as_usual:
+            for option in self._default_options:
                 self._sock.setsockopt(*option)
 
     async def run(
@@ -189,7 +193,7 @@ class Gossip:
         self._every_s = min(every_s, self._loop.every_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
-            nursery.start_soon(self._keep_time, woken)
+            nursery.start_soon(self._run_timer, woken)
 
     async def _receive(self) -> None:
         while True:
@@ -215,10 +219,10 @@ class Gossip:
             self.received += len(datagrams)
             self.node.receive_all(datagrams, self.now())
 
-    async def _keep_time(self, woken: Callable[[float], None]) -> None:
+    async def _run_timer(self, woken: Callable[[float], None]) -> None:
         self.pump()
         while True:
-            self._loop.goes_round()
+            self._loop.beat()
             self._timer = trio.CancelScope()
             self._arm()
             with self._timer:  # ``pump`` can move the deadline during the sleep

@@ -22,8 +22,8 @@ from meshd.model import (
 )
 from meshd.runtime.reports import SubnetsChanged
 from meshd.runtime.tables import Tables
-from meshd.state.networks.added_subnets import with_opened
-from meshd.state.networks.request import unreadable
+from meshd.state.networks.added_subnets import with_added_subnets
+from meshd.state.networks.request import why_unusable
 from meshd.state.store import Change, Store
 
 log = structlog.get_logger()
@@ -79,10 +79,10 @@ class LiveTables(Tables):
             case Kind.CONFIRMED if item is not None:
                 self.grants.confirm(item_id)
             case Kind.MEMBER:
-                self._bearers = None
+                self._hosts_by_name = None
             case Kind.FORGOTTEN:
                 _set(self.forgotten, item_id, body)
-                self._bearers = None
+                self._hosts_by_name = None
                 self.follow_host(item_id)
             case Kind.HOST:
                 self.follow_host(item_id, item)
@@ -104,7 +104,7 @@ class LiveTables(Tables):
         ``item`` is the host's HOST record, and defaults to the one in the store.
         """
         item = item or self.store.get(Kind.HOST, host)
-        out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
+        out = host != self.me and (host in self.forgotten or host in self.store.excluded_hosts)
         facts = item.body if not out and item is not None and isinstance(item.body, HostFacts) else None
         before = self.hosts.get(host)
         if host == self.me and facts is not None:
@@ -131,8 +131,8 @@ class LiveTables(Tables):
         Returns None if this version of meshd does not understand the network's record. The record is still
         stored and forwarded.
         """
-        known = with_opened(network, self.grants.opened(network_id))
-        why = unreadable(network_id, known)
+        known = with_added_subnets(network, self.grants.opened(network_id))
+        why = why_unusable(network_id, known)
         if why:
             log.warning(
                 "network ignored: this version cannot read its record",

@@ -14,7 +14,7 @@ import trio
 from meshd.errors import Conflict, InUse
 from meshd.model import ContainerRef, EndpointId, NetworkId
 from meshd.plan.publish import PortIndex
-from meshd.state.addresses.singles import Allotted
+from meshd.state.addresses.singles import Allocation
 
 QUERY_STREAMS = 128
 
@@ -24,7 +24,7 @@ class Reserved(msgspec.Struct, frozen=True):
 
     network: NetworkId
     endpoint: EndpointId  # the id that the endpoint will have
-    allotted: Allotted
+    allocation: Allocation
     until: float  # when the reservation expires, in monotonic seconds
     # The IP versions for which the container runtime has already been given its address.
     families: frozenset[int]
@@ -62,29 +62,29 @@ class KeyedLock:
 class Locks:
     """The daemon's locks.
 
-    To avoid deadlocks, acquire them in this order: ``call`` (a container runtime's request), ``place`` (an
-    interface name in a namespace), ``plugging`` (an endpoint's device).
+    To avoid deadlocks, acquire them in this order: ``runtime_call_lock`` (a container runtime's request),
+    ``interface_lock`` (an interface name in a namespace), ``endpoint_lock`` (an endpoint's device).
     """
 
     def __init__(self) -> None:
         # Serialises a container runtime's calls for one endpoint (key: Attachment.owner). If the runtime
         # gives up on a call, the daemon still finishes it, and the runtime's next call must see the result.
-        self.call = KeyedLock()
+        self.runtime_call_lock = KeyedLock()
         # Limits the streams that queries have open. Probes and syncs have their own (streams.py).
         self.query_streams = trio.CapacityLimiter(QUERY_STREAMS)
         # Serialises operations on one container interface, identified by its namespace and name.
-        self.place = KeyedLock()
+        self.interface_lock = KeyedLock()
         # Serialises changes to an endpoint's device, so that a reattach waits until the old device is
         # deleted.
-        self.plugging = KeyedLock()
+        self.endpoint_lock = KeyedLock()
         # Held while this host asks peers for an address block of a network. Other tasks that need an address
         # wait, and then use the same block.
-        self.asking = KeyedLock()
+        self.block_request_lock = KeyedLock()
         # Held while an address index is split, so that its IPv4 and its IPv6 address can be allocated to
         # different endpoints (addresses/split.py).
-        self.splitting = KeyedLock()
+        self.split_lock = KeyedLock()
         # Held while this host's --host-access endpoint on a network is added or removed.
-        self.hosting = KeyedLock()
+        self.host_access_lock = KeyedLock()
         self._attaching: dict[NetworkId, dict[EndpointId, trio.Event]] = {}
         self._fetching: set[NetworkId] = set()
         self._closing: set[NetworkId] = set()
@@ -94,16 +94,16 @@ class Locks:
         """MACs requested for endpoints that are being created."""
         self.callers: dict[EndpointId, int] = {}
         """The pid of the process that will move each endpoint's device into its container, if known."""
-        self.planning = trio.Lock()
+        self.network_create_lock = trio.Lock()
         """Held while a network is validated and committed, so that no two networks share a name or prefix."""
         self.services = trio.Lock()  # held while a service is created, updated or removed
         # Held while a LAN bridge is changed, or a NIC is added to or removed from one.
-        self.bridging = trio.Lock()
-        self.lan = trio.Lock()
+        self.lan_bridge_lock = trio.Lock()
+        self.parent_lock = trio.Lock()
         """Held while a macvlan or ipvlan parent interface is inspected, or its devices are changed."""
         self.parents: Counter[str] = Counter()
         """The number of macvlan and ipvlan endpoints being created on each parent interface."""
-        self.docker = trio.Lock()  # held while a Docker network is mapped to a meshd network
+        self.docker_network_lock = trio.Lock()  # held while a Docker network is mapped to a meshd network
         self.reserved: dict[EndpointId, Reserved] = {}
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
@@ -112,9 +112,9 @@ class Locks:
         """Endpoints for which Docker has called Join since the daemon started."""
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no attach, detach or request for address blocks is in progress."""
-        return not (self._attaching or self.hosting or self.plugging or self.asking)
+        return not (self._attaching or self.host_access_lock or self.endpoint_lock or self.block_request_lock)
 
     def is_attaching(self, network: NetworkId) -> bool:
         """Return whether an endpoint is being created on the network."""

@@ -25,7 +25,7 @@ def notify(*lines: str) -> bool:
     return True
 
 
-async def notify_surely(*lines: str) -> None:
+async def notify_reliably(*lines: str) -> None:
     """Send ``KEY=VALUE`` lines that systemd is waiting for, retrying until its socket has room."""
     while not notify(*lines):  # noqa: ASYNC110 - there is no event for the manager reading its socket
         await trio.sleep(NOTIFY_AGAIN_S)

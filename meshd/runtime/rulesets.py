@@ -48,7 +48,7 @@ class Rulesets:
         """Return whether the rules on which the policy barrier depends were written without an error."""
         return all(each.error is None for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
 
-    def inherit(self) -> bool:
+    def has_inherited(self) -> bool:
         """Return whether nftables sets hold elements from before the daemon's restart that await review.
 
         Once this host is in sync with its peers, the elements that no feature wants are deleted.

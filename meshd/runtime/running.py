@@ -12,7 +12,7 @@ from meshd.runtime.tables import Tables
 from meshd.state.store import Change
 
 
-def screen(tables: Tables, held: dict[EndpointId, Item], change: Change) -> Change | None:
+def visible_change(tables: Tables, held: dict[EndpointId, Item], change: Change) -> Change | None:
     """Return an endpoint's change as the lookup tables should see it, or None if they should not see it.
 
     ``held`` has the records that only the lookup tables still have. It is updated.

@@ -19,7 +19,7 @@ class SingleFlight(Generic[T]):
 
     def __init__(self, work: Callable[[], Awaitable[T]]) -> None:
         self._work = work
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         # A list that will receive the result of the next run, for the callers that wait for it.
         self._next: list[T] | None = None
 
@@ -28,7 +28,7 @@ class SingleFlight(Generic[T]):
         if self._next is None:
             self._next = []
         mine = self._next
-        async with self._turn:
+        async with self._lock:
             if not mine:
                 if self._next is mine:
                     self._next = None
@@ -42,8 +42,8 @@ class SingleFlightByKey(Generic[K, T]):
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
         # The computation for each key. It stays in this dictionary only while a caller waits for its result.
-        self._asked: WeakValueDictionary[K, SingleFlight[T]] = WeakValueDictionary()
+        self._flights: WeakValueDictionary[K, SingleFlight[T]] = WeakValueDictionary()
 
     async def get(self, question: K) -> T:
         """Return the result of a run that started after this call, or raise its exception."""
-        return await self._asked.setdefault(question, SingleFlight(partial(self._work, question))).get()
+        return await self._flights.setdefault(question, SingleFlight(partial(self._work, question))).get()

@@ -68,16 +68,18 @@ class Streams:
     ) -> None:
         self._gossip = gossip
         self._node = gossip.node
-        self._make = make_channel
+        self._make_channel = make_channel
         self._listener = listener
         self._answer_query = answer
         self._accepting = trio.CancelScope()
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._answering = trio.CapacityLimiter(QUERIES_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
-        self._opened: set[HostId] = set()  # the peers with which a sync started by this host is running
-        self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
-        self._under_way: set[trio.CancelScope] = set()
+        self._outbound_syncs: set[HostId] = (
+            set()
+        )  # the peers with which a sync started by this host is running
+        self._inbound_syncs: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
+        self._open_scopes: set[trio.CancelScope] = set()
         # For each peer, the number of consecutive TCP connections that failed; least recently tried first.
         self.failures: dict[HostId, int] = {}
 
@@ -98,18 +100,18 @@ class Streams:
 
         A stream of the old session might reuse a nonce, and an expelled host must not keep a stream open.
         """
-        for scope in self._under_way:
+        for scope in self._open_scopes:
             scope.cancel()
 
     @contextmanager
     def _droppable(self) -> Iterator[None]:
         """Run the ``with`` block so that ``drop``, which aborts all streams, makes it raise WireError."""
         with trio.CancelScope() as scope:
-            self._under_way.add(scope)
+            self._open_scopes.add(scope)
             try:
                 yield
             finally:
-                self._under_way.discard(scope)
+                self._open_scopes.discard(scope)
         if scope.cancelled_caught:
             raise WireError("cut-short")
 
@@ -124,7 +126,7 @@ class Streams:
             with ExitStack() as slot, self._droppable():
                 slot.callback(self._inbound.release)
                 async with stream:
-                    conversation = Conversation(stream, self._make(None))
+                    conversation = Conversation(stream, self._make_channel(None))
                     await conversation.establish()
                     await self._answer(conversation, release_slot=slot.close)
         except FAILURES as error:
@@ -134,7 +136,7 @@ class Streams:
         async for message in conversation:
             match message:
                 case Want():
-                    for page in pages(repair.wanted(self._node.store, message)):
+                    for page in pages(repair.requested_records(self._node.store, message)):
                         await conversation.send([page])
                     # Keep the stream open, because the peer may request more records before it sends Done.
                     continue
@@ -155,32 +157,34 @@ class Streams:
 
     async def _answer_sync(self, conversation: "Conversation", message: SyncOpen) -> None:
         peer = conversation.peer
-        if peer in self._opened and self._node.me < peer:
+        if peer in self._outbound_syncs and self._node.me < peer:
             self._node.counters["syncs left to the other stream"] += 1
             return
-        self._answered[peer] += 1
+        self._inbound_syncs[peer] += 1
         try:
             await self._run_sync(conversation, self._node.sync_session(peer, self._gossip.now), message)
         finally:
-            self._answered[peer] -= 1
+            self._inbound_syncs[peer] -= 1
 
     async def _run_sync(
         self, conversation: "Conversation", session: SyncSession, first: Message | None = None
     ) -> None:
         if first is not None:
-            await self._react(conversation, session, first)
+            await self._handle_sync_message(conversation, session, first)
         async for message in conversation:
-            await self._react(conversation, session, message)
+            await self._handle_sync_message(conversation, session, message)
             if session.finished:
                 return
         raise WireError("cut-short")
 
-    async def _react(self, conversation: "Conversation", session: SyncSession, message: Message) -> None:
+    async def _handle_sync_message(
+        self, conversation: "Conversation", session: SyncSession, message: Message
+    ) -> None:
         """Process a sync message in small parts, sending each answer as it is produced.
 
         Other tasks run between the parts, because a whole message of 256 records would block them for 25 ms.
         """
-        for part in _parts(message):
+        for part in _split_message(message):
             for answer in session.receive(part):
                 await conversation.send([answer])
             self._gossip.pump()
@@ -195,13 +199,13 @@ class Streams:
         """Run ``sync``, and return whether this host has received all of the peer's records."""
         ok = False
         try:
-            if self._answered[peer] > 0:
+            if self._inbound_syncs[peer] > 0:
                 return False  # the peer has already opened a sync, and one sync updates both hosts
             async with self._open(peer, address) as conversation:
                 # Register this sync only after the connection is up. While it is registered, this host may
                 # reject a sync from the peer as a duplicate. So registering earlier would block both syncs
                 # if only the peer is able to connect.
-                self._opened.add(peer)
+                self._outbound_syncs.add(peer)
                 session = self._node.sync_session(conversation.peer, self._gossip.now)
                 await conversation.send(session.open())
                 await self._run_sync(conversation, session)
@@ -209,9 +213,11 @@ class Streams:
                 log.debug("synced", peer=peer.hex(), items=session.received)
                 await conversation.finish()
         except FAILURES as error:
-            log.info("sync failed", peer=peer.hex(), address=str(address), error=_words(error), seldom=True)
+            log.info(
+                "sync failed", peer=peer.hex(), address=str(address), error=_error_text(error), seldom=True
+            )
         finally:
-            self._opened.discard(peer)
+            self._outbound_syncs.discard(peer)
             self._node.sync_ended(peer, ok, self._gossip.now())
             self._gossip.pump()
         return ok
@@ -229,7 +235,7 @@ class Streams:
                     self._gossip.pump()
         except FAILURES as error:
             what = "fetch failed; the next digest comparison will recover the records"
-            log.info(what, peer=peer.hex(), error=_words(error), seldom=True)
+            log.info(what, peer=peer.hex(), error=_error_text(error), seldom=True)
 
     async def probe(self, peer: HostId, address: Address, nonce: int) -> None:
         """Probe ``peer`` over TCP after it failed to answer over UDP."""
@@ -293,7 +299,7 @@ class Streams:
         stream = await self._connect(peer, address)
         with self._droppable():
             async with stream:
-                conversation = Conversation(stream, self._make(peer))
+                conversation = Conversation(stream, self._make_channel(peer))
                 try:
                     await conversation.establish()
                 except (_ClosedError, trio.BrokenResourceError):
@@ -386,7 +392,7 @@ class Conversation:
                 await self._stream.send_all(out)
 
 
-def _parts(message: Message) -> Iterator[Message]:
+def _split_message(message: Message) -> Iterator[Message]:
     """Split a message that carries records into messages of at most ITEMS_AT_ONCE records each.
 
     Any other message is yielded unchanged.
@@ -398,5 +404,5 @@ def _parts(message: Message) -> Iterator[Message]:
         yield News(items=message.items[start : start + ITEMS_AT_ONCE])
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     return str(getattr(error, "reason", "") or getattr(error, "strerror", "") or type(error).__name__)

@@ -22,7 +22,7 @@ from meshd.state.endpoints import EndpointIndex
 from meshd.state.lookup import NetworkIndex
 from meshd.state.networks.claims import Claims
 from meshd.state.store import Store
-from meshd.swim.members import Member, State, bearers
+from meshd.swim.members import Member, State, hosts_by_name
 
 SHORT_ID = 8  # hex digits of an id shown in listings
 
@@ -55,7 +55,7 @@ class Tables(ABC):
         """Networks that have running containers but no record. Their devices are kept in the kernel."""
         # A cache that maps each host name to the host that commands select by that name, since several hosts
         # may share a name. The whole cache is None when it must be rebuilt.
-        self._bearers: dict[str, HostId | None] | None = None
+        self._hosts_by_name: dict[str, HostId | None] | None = None
 
     @property
     @abstractmethod
@@ -106,12 +106,12 @@ class Tables(ABC):
         """Return an unambiguous name for a host, for use in messages and commands.
 
         Returns a prefix of the host's id instead if the name is unknown, or if a command would take the name
-        to mean another host (swim.members.bearers).
+        to mean another host (swim.members.hosts_by_name).
         """
-        if self._bearers is None:
-            self._bearers = bearers(self.members.values(), self.gone())
+        if self._hosts_by_name is None:
+            self._hosts_by_name = hosts_by_name(self.members.values(), self.gone())
         name = self.bare_name(host)
-        return name if self._bearers.get(name, host) == host else text_id(host)[:SHORT_ID]
+        return name if self._hosts_by_name.get(name, host) == host else text_id(host)[:SHORT_ID]
 
     def bare_name(self, host: HostId) -> str:
         """Return the name that ``host`` has given itself, which other hosts may share."""

@@ -43,7 +43,7 @@ class Tunnels:
         self._kernel = kernel
         self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
         self._sink = names.sink(me)
-        self._told: Tunnel | None = None
+        self._applied: Tunnel | None = None
         # Whether a tunnel may exist in the kernel; true at first, because the daemon's previous run may have
         # left one.
         self._left = True
@@ -57,7 +57,7 @@ class Tunnels:
         """
         if want is None:
             self.trouble, self.unanswered, self.by, self.barrier_fault = None, frozenset(), "", ""
-        if want is None or (want == self._told and not look):
+        if want is None or (want == self._applied and not look):
             return []
         try:
             if former := self._former_devices():
@@ -67,18 +67,18 @@ class Tunnels:
                 self._kernel.bar(want)
                 self._kernel.delete_devices(former)
             seen = self._kernel.look(want)
-            steps = tunnel.steps(want, seen, self._told, deletions=deletions)
+            steps = tunnel.steps(want, seen, self._applied, deletions=deletions)
             if steps:
                 self._kernel.apply(want, steps)
             self.by = self._kernel.kind(self._name)
             self.barrier_fault = self._kernel.detour(want)
         except KernelError as error:
             self._left, self.trouble = True, error
-            self._bar(want)
+            self._block_cleartext(want)
             return []
         self._left, self.trouble = True, None
-        if want != self._told:
-            self._told, self._told_at = want, time.monotonic()
+        if want != self._applied:
+            self._applied, self._told_at = want, time.monotonic()
             return []
         if time.monotonic() - self._told_at > tunnel.SILENT_S:
             self.unanswered = tunnel.unanswered(want, seen)
@@ -90,7 +90,7 @@ class Tunnels:
         self._may_have_former = bool(found)
         return found
 
-    def _bar(self, want: Tunnel) -> None:
+    def _block_cleartext(self, want: Tunnel) -> None:
         """After the tunnel's setup has failed, add routes that keep its traffic from leaving unencrypted."""
         try:
             self._kernel.bar(want)
@@ -104,7 +104,7 @@ class Tunnels:
 
         A tunnel from before the daemon's restart is removed only if ``deletions`` is true.
         """
-        if want is not None or not self._left or not (deletions or self._told):
+        if want is not None or not self._left or not (deletions or self._applied):
             return
         try:
             self._kernel.delete_devices(self._former_devices())
@@ -112,7 +112,7 @@ class Tunnels:
         except KernelError as error:
             self.trouble = error
             return
-        self._told, self._left, self.trouble = None, False, None
+        self._applied, self._left, self.trouble = None, False, None
 
     def findings(self, want: Tunnel) -> list[Finding]:
         """Return the differences between the tunnel and ``want``, for diagnosis. Raises KernelError."""

@@ -1,6 +1,6 @@
 """Feeds the service manager's watchdog (sd_watchdog_enabled(3)) while all essential loops make progress.
 
-Each loop calls ``Loop.goes_round`` in every iteration, and sleeps at most ``Loop.every_s`` at a time. A loop
+Each loop calls ``Loop.beat`` in every iteration, and sleeps at most ``Loop.every_s`` at a time. A loop
 that is stuck, for example in a kernel call that never returns, stops reporting.
 """
 
@@ -29,17 +29,17 @@ WATCHDOG_PATIENCE = {  # for each loop: after how many watchdog periods without 
 }
 
 
-class Loop:
+class Heartbeat:
     """The heartbeat of one of the daemon's loops.
 
-    The loop must call ``goes_round`` at least once in ``every_s`` seconds, which is inf without a watchdog.
+    The loop must call ``beat`` at least once in ``every_s`` seconds, which is inf without a watchdog.
     """
 
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
         self.last = 0.0  # when the loop last reported, on trio's clock
 
-    def goes_round(self) -> None:
+    def beat(self) -> None:
         """Tell the watchdog that the loop has made progress."""
         self.last = trio.current_time()
 
@@ -61,12 +61,12 @@ class Watchdog:
 
     def __init__(self, period_s: float = math.inf) -> None:
         self.period_s = period_s
-        self._loops: dict[str, Loop] = {}
+        self._loops: dict[str, Heartbeat] = {}
         self._stalled: list[str] = []
 
-    def loop(self, name: str) -> Loop:
+    def loop(self, name: str) -> Heartbeat:
         """Register and return the loop called ``name``, which must be a key of WATCHDOG_PATIENCE."""
-        return self._loops.setdefault(name, Loop(self.period_s * WATCHDOG_ROUND_SHARE))
+        return self._loops.setdefault(name, Heartbeat(self.period_s * WATCHDOG_ROUND_SHARE))
 
     def stalled(self, now: float) -> list[str]:
         """Return the names of the loops that have reported no progress for longer than allowed."""
@@ -81,7 +81,7 @@ class Watchdog:
         if math.isinf(self.period_s):
             return
         for loop in self._loops.values():
-            loop.goes_round()  # start every loop's timeout now
+            loop.beat()  # start every loop's timeout now
         while True:
             stalled = self.stalled(trio.current_time())
             if not stalled:

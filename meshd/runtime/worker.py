@@ -23,7 +23,7 @@ class Worker:
     def __init__(self, name: str) -> None:
         self._name = name
         self._jobs: queue.SimpleQueue[_Job[Any] | None] = queue.SimpleQueue()
-        self._begun = False
+        self._started = False
 
     async def run(self, function: Callable[[*Args], T], *args: *Args) -> T:
         """Call ``function`` in the thread, after all earlier jobs, and return its result or raise its error.
@@ -31,8 +31,8 @@ class Worker:
         Once queued, the job runs to completion even if the caller is cancelled.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        if not self._begun:
-            self._begun = True
+        if not self._started:
+            self._started = True
             threading.Thread(target=_work, args=(self._jobs,), name=self._name, daemon=True).start()
             weakref.finalize(self, self._jobs.put, None)
         job = _Job(partial(function, *args))

@@ -43,7 +43,7 @@ class RecordWriter:
         if (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:
-            self._disk.note(item)
+            self._disk.write_later(item)
 
     async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
         """Write records to disk, then put them in the in-memory store and broadcast them.

@@ -40,7 +40,7 @@ class Balancer:
         self.rulesets = (self.rules, self.published)
         self.publishing = Publishing(me, self.rules, served)
         self.stale_flows = flows.StaleFlows()
-        self.ending = resets.Ending()
+        self.ending = resets.PendingResets()
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
         self.gone: set[bytes] = set()
         """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
@@ -92,7 +92,11 @@ class Balancer:
         after = self._endpoints.get(id_)
         if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
             self._put_local(id_, after)
-        if id_ in self._routed_for and before is not None and _place(before) != _place(after):
+        if (
+            id_ in self._routed_for
+            and before is not None
+            and _backend_fields(before) != _backend_fields(after)
+        ):
             for service in list(self._routed_for[id_]):
                 self._unroute(service, id_)
             if before.host != self._me:  # the reconciler already clears conntrack for local endpoints
@@ -133,7 +137,7 @@ class Balancer:
         for backend in backends:
             if backend.id not in self._routed.get(id_, ()):
                 self._route(id_, service, backend.id, backend.endpoint)
-        ports = portranges.readable(service.ports)
+        ports = portranges.parse_known(service.ports)
         self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
         before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
         self.ending.note(service, before, self._verdicts[id_])
@@ -195,6 +199,6 @@ class Balancer:
         return network in self._networks and self._networks[network].driver == "overlay"
 
 
-def _place(endpoint: Endpoint | None) -> tuple[object, ...]:
+def _backend_fields(endpoint: Endpoint | None) -> tuple[object, ...]:
     """Return the fields of a backend that its nftables set elements depend on."""
     return () if endpoint is None else (endpoint.network, endpoint.host, endpoint.mac, endpoint.ips)

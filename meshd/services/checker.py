@@ -109,20 +109,20 @@ class Checker:
                 for check in set(checks.values()) if endpoint else ():  # services share an equal check
                     services = frozenset(name for name in checks if checks[name] == check)
                     job = _Job(id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:]))
-                    nursery.start_soon(self._repeat, job, False)
+                    nursery.start_soon(self._run_repeatedly, job, False)
                     if job.is_dual_stack:
-                        nursery.start_soon(self._repeat, job, True)
+                        nursery.start_soon(self._run_repeatedly, job, True)
                 while True:
-                    if await self._write(id_, partial(checkresults.only, {*checks})):
+                    if await self._write(id_, partial(checkresults.keep_only, {*checks})):
                         break
                     await trio.sleep(REWRITE_S)
             if not scope.cancel_called:
                 del self._running[id_]
 
-    async def _repeat(self, job: _Job, second: bool) -> None:
+    async def _run_repeatedly(self, job: _Job, second: bool) -> None:
         """Keep running a check at the endpoint's first address, or at its ``second`` one."""
         check, quick, failure = job.check, False, ""
-        verdict = Verdict(check, self._on_record(job, 6 if second else 4), trio.current_time())
+        verdict = Verdict(check, self._recorded_result(job, 6 if second else 4), trio.current_time())
         # Timing that an operator chose is followed exactly.
         hurries = check.settings().keys().isdisjoint(("timeout", "interval", "failures"))
         load = (TLS_COST if check.tls else 1) / check.interval_s
@@ -153,7 +153,7 @@ class Checker:
             if not second:
                 self.failures.pop((job.endpoint, check), None)
 
-    def _on_record(self, job: _Job, version: int) -> Result:
+    def _recorded_result(self, job: _Job, version: int) -> Result:
         """Return the recorded result that all of a check's services share, or else UNCHECKED."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
         found = {checkresults.result(endpoint, name, version) for name in job.services} if endpoint else set()
@@ -188,7 +188,7 @@ class Checker:
         network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
         if endpoint is None or network is None:
             return None
-        ids = self._cluster.attachments.hosts_own() & self._cluster.endpoints.at(
+        ids = self._cluster.attachments.host_access() & self._cluster.endpoints.at(
             endpoint.network, endpoint.host
         )
         own = next((self._cluster.endpoints[each] for each in ids), None)
@@ -210,7 +210,7 @@ class Checker:
             failure = ""
         if not second:
             self.failures[job.endpoint, job.check] = failure
-        if all(self._on_record(job, version) is result for version in versions):
+        if all(self._recorded_result(job, version) is result for version in versions):
             return True
         if not await self._write(job.endpoint, partial(_with_result, job.services, versions, result)):
             return False

@@ -39,15 +39,15 @@ class DataPlane:
         self._chores = trio.Event()
         self._tidying = trio.Lock()
         self._ports_due = False
-        self._alarmed: set[str] = set()  # the subjects of the alarms about published ports
+        self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
         # The bridges of internal networks for which routing rules are installed.
-        self._ruled: set[str] = set()
+        self._bridges_with_rules: set[str] = set()
         self._rules_due = True  # whether to write the routing rules for internal networks' services again
         # The marks that have routes back to forwarded clients, or None if the kernel has to be read again.
         self._routed_back: dict[str, int] | None = None
-        table.listeners.append(self._note)
+        table.listeners.append(self._mark_dirty)
 
-    def _note(self, id_: ServiceId) -> None:
+    def _mark_dirty(self, id_: ServiceId) -> None:
         if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
             self._dirty[id_] = None
             self._changed.set()
@@ -89,13 +89,13 @@ class DataPlane:
                 self._refresh(id_)
             await trio.lowlevel.checkpoint()
 
-    async def do_chores(self) -> None:
+    async def run_cleanup(self) -> None:
         """After each change, check that newly published ports are free and delete stale conntrack entries."""
         while True:
             await self._chores.wait()
             self._chores = trio.Event()
             try:
-                await self._tidy()
+                await self._clean_up()
             except KernelError as error:
                 log.warning("services not fully programmed", error=error.what, seldom=True)
 
@@ -103,7 +103,7 @@ class DataPlane:
         """Wait until this host's kernel reflects all changes so far. Return warnings about failures."""
         await self._refresh_all()
         try:
-            await self._tidy()
+            await self._clean_up()
         except KernelError as error:
             errors = [error]
         else:
@@ -121,29 +121,29 @@ class DataPlane:
         """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
         self.follow_hosts()
         self._ports_due |= bool(self.balancer.publishing.closed)
-        self._rules_due |= bool(self._ruled)
+        self._rules_due |= bool(self._bridges_with_rules)
         if self._routed_back:
             self._routed_back = None
-        await self._tidy()
+        await self._clean_up()
 
-    async def _tidy(self) -> None:
+    async def _clean_up(self) -> None:
         async with self._tidying:
             await self._route_internal_networks()
             await self._route_back()
             if self._ports_due:
                 self._ports_due = False
                 await self._check_ports()
-            await self._sweep()
+            await self._delete_stale_flows()
             self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
 
     async def _route_internal_networks(self) -> None:
         cluster = self._cluster
         internal = {id_ for id_, network in cluster.networks.items() if network.internal}
         wanted = {names.bridge(id_) for id_ in internal & self._served.networks.keys()}
-        ours = {*map(names.bridge, internal), *self._ruled}
-        if ours and (wanted != self._ruled or self._rules_due):
+        ours = {*map(names.bridge, internal), *self._bridges_with_rules}
+        if ours and (wanted != self._bridges_with_rules or self._rules_due):
             await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
-            self._ruled, self._rules_due = wanted, False
+            self._bridges_with_rules, self._rules_due = wanted, False
 
     async def _route_back(self) -> None:
         cluster, marks = self._cluster, self.balancer.return_paths.marks
@@ -191,18 +191,18 @@ class DataPlane:
             hint = "free the port, or publish the service on another one; see"
             if winners or ports.called() not in alarms:
                 alarms[ports.called()] = PORT_TAKEN(summary, hint, remedy=remedy, subject=ports.called())
-        for subject in self._alarmed - alarms.keys():
+        for subject in self._alarm_subjects - alarms.keys():
             cluster.alarms.clear(PORT_TAKEN, subject)
         for alarm in alarms.values():
             cluster.alarms.report(alarm)
-        self._alarmed = {*alarms}
+        self._alarm_subjects = {*alarms}
 
-    async def _sweep(self) -> None:
+    async def _delete_stale_flows(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
         balancer = self.balancer
         if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
             return
-        ending, balancer.ending = balancer.ending, resets.Ending()
+        ending, balancer.ending = balancer.ending, resets.PendingResets()
         stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
         gone, balancer.gone = frozenset(balancer.gone), set()
         try:
@@ -214,7 +214,9 @@ class DataPlane:
             balancer.gone |= gone.difference(*(each.ips for each in self._cluster.endpoints.values()))
             raise
 
-    async def _forget(self, ending: resets.Ending, stale: flows.StaleFlows, gone: frozenset[bytes]) -> None:
+    async def _forget(
+        self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
+    ) -> None:
         kernel, reconciler = self._cluster.kernel, self._cluster.reconciler
         await reconciler.settled()
         ending.detached = gone
@@ -226,6 +228,6 @@ class DataPlane:
                 await reconciler.settled()
                 await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
         if gone:
-            await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(given_up=gone))
+            await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(released_ips=gone))
         if stale:
             await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), stale.is_stale)

@@ -34,14 +34,14 @@ NAMED_MAX = 3  # limit on the labels or services that the alarm lists
 RETRYING = "remove the cause (meshd keeps trying), or correct the label and recreate the container"
 
 
-class Declared:
+class DeclaredServices:
     """Creates, updates and removes declared services, and reports labels that are not in effect."""
 
     def __init__(self, ctx: ServiceContext, table: ServiceTable, declarations: Declarations) -> None:
         self._ctx = ctx
         self._cluster, self._table, self._declarations = ctx.cluster, table, declarations
         self._problems: dict[ServiceId, tuple[str, Alarm]] = {}  # with each service's NETWORK/NAME
-        self._again: set[ServiceId] = set()  # services to review next time, even if nothing changes
+        self._retry: set[ServiceId] = set()  # services to review next time, even if nothing changes
         self._lock = trio.Lock()
         self._scheduled = False
 
@@ -63,20 +63,20 @@ class Declared:
         """
         async with self._lock:
             self._scheduled = False
-            self._again |= self._declarations.take_changed()
-            if not self._again or not state_is_current(
+            self._retry |= self._declarations.take_changed()
+            if not self._retry or not state_is_current(
                 self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock
             ):
                 return
             # Existing services come first, because they may give up a host port that a new service needs.
-            for id_ in sorted(self._again, key=lambda id_: (id_ not in self._table, id_)):
+            for id_ in sorted(self._retry, key=lambda id_: (id_ not in self._table, id_)):
                 self._problems.pop(id_, None)
-                if await self._settle(id_):
-                    self._again.discard(id_)
+                if await self._apply_labels(id_):
+                    self._retry.discard(id_)
                 await trio.lowlevel.checkpoint()
             self._cluster.alarms.update(NOT_APPLIED, self._alarm())
 
-    async def _settle(self, id_: ServiceId) -> bool:
+    async def _apply_labels(self, id_: ServiceId) -> bool:
         """Apply one service's labels, and note any problem. Return False if it must be tried again."""
         declarers = self._declarations.declarers(id_)
         if not declarers:
@@ -84,7 +84,7 @@ class Declared:
         networks, network = self._cluster.networks, declarers[0].network
         if network not in networks or networks[network].removing:
             return False
-        name = f"{networks.shown(network)}/{declared_name(declarers[0])}"
+        name = f"{networks.display_name(network)}/{declared_name(declarers[0])}"
         if alarm := await self._review(id_, name, declarers):
             self._problems[id_] = name, alarm
         return alarm is None
@@ -111,8 +111,10 @@ class Declared:
                 await self._write(id_, declarers, wanted)
             except MeshdError as error:
                 return NOT_APPLIED(f"{where} {failure}: {error.what}", RETRYING)
-        shown = [f"{self._place(each)} has {text!r}" for text, each in by_label.items()]
-        shown += (f"{self._place(each)} has none" for each in self._declarations.unlabelled(id_)[:1])
+        shown = [f"{self._describe_location(each)} has {text!r}" for text, each in by_label.items()]
+        shown += (
+            f"{self._describe_location(each)} has none" for each in self._declarations.unlabelled(id_)[:1]
+        )
         if len(shown) > 1:
             listed = text_first(shown, NAMED_MAX)
             return NOT_APPLIED(
@@ -120,12 +122,12 @@ class Declared:
                 "give them the same label, and recreate or remove the outdated containers",
             )
         service = self._table.get(id_)
-        if service is None or labelspec.text_of(service) in wanted or not (why := self._held(id_)):
+        if service is None or labelspec.text_of(service) in wanted or not (why := self._why_locked(id_)):
             return None  # the label is in effect, or a container's host applies it or reports why it cannot
         remedy = shell.meshctl("service", "update", name, *labelspec.update_flags(service, *wanted.values()))
         return NOT_APPLIED(f"{where} differs from service {name}, {why}", "to apply the label", remedy=remedy)
 
-    def _held(self, id_: ServiceId) -> str:
+    def _why_locked(self, id_: ServiceId) -> str:
         """Say why labels may not change an existing service, or return "" if they may."""
         service = self._table[id_]
         if not service.label:
@@ -133,10 +135,12 @@ class Declared:
         if not labelspec.follows_label(service):
             return "which was changed by hand"
         if unread := self._declarations.unread(id_):
-            return f"and {self._place(unread[0])} has an unknown label until meshd is upgraded there"
+            return (
+                f"and {self._describe_location(unread[0])} has an unknown label until meshd is upgraded there"
+            )
         return ""
 
-    def _place(self, endpoint: Endpoint) -> str:
+    def _describe_location(self, endpoint: Endpoint) -> str:
         unreachable = "" if endpoint.host in self._cluster.alive() else " (unreachable)"
         return f"{endpoint.name} on {self._cluster.host_name(endpoint.host)}{unreachable}"
 
@@ -150,7 +154,7 @@ class Declared:
         cluster, newest, agreed = self._cluster, declarers[-1], len(wanted) == 1
         name, owner = declared_name(newest), owner_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
-        settings = _narrowed(wanted[newest.declares or ""], *wanted.values())
+        settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
         source = Source(labelspec.text(name, settings), owner)
         service = self._table.get(id_)
         if service is None:
@@ -167,7 +171,7 @@ class Declared:
                     spec.settings_of(service),
                     Source(current, owner),
                 )
-        elif agreed and not self._held(id_):
+        elif agreed and not self._why_locked(id_):
             await self._free_ports(settings, owner)
             try:
                 await manage.apply_label(cluster, self._ctx.service_table, service, settings, source)
@@ -190,7 +194,7 @@ class Declared:
 
         The service could never get a backend again, and its name would hide the containers' own.
         """
-        if self._any_local(self._declarations.unlabelled(id_)) and not self._held(id_):
+        if self._any_local(self._declarations.unlabelled(id_)) and not self._why_locked(id_):
             try:
                 await manage.remove(self._ctx, text_id(id_))
             except MeshdError:  # meanwhile, the alarm no-backends reports the service
@@ -203,23 +207,23 @@ class Declared:
         Renaming a service, or moving it to another network, leaves such a service behind.
         """
         project = owner.partition("/")[0]
-        ports = portranges.readable(settings.published)
+        ports = portranges.parse_known(settings.published)
         for id_, other in [*self._table.items()] if project and ports else ():
             if other.owner.partition("/")[0] != project or id_ not in self._table:
                 continue
-            theirs = portranges.readable(other.published)
+            theirs = portranges.parse_known(other.published)
             kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
-            if len(kept) < len(theirs) and not (self._declarations.declarers(id_) or self._held(id_)):
+            if len(kept) < len(theirs) and not (self._declarations.declarers(id_) or self._why_locked(id_)):
                 await self._narrow(other, spec.settings_of(other)._replace(published=kept))
 
     async def _narrow(self, service: Service, allowed: Settings) -> None:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
-        if (settings := _narrowed(spec.settings_of(service), allowed)) != spec.settings_of(service):
+        if (settings := _with_common_ports(spec.settings_of(service), allowed)) != spec.settings_of(service):
             source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
             await manage.apply_label(self._cluster, self._ctx.service_table, service, settings, source)
 
 
-def _narrowed(settings: Settings, *others: Settings) -> Settings:
+def _with_common_ports(settings: Settings, *others: Settings) -> Settings:
     """Return ``settings`` with only the published ports and host names that all ``others`` have too."""
     return settings._replace(
         published=tuple(each for each in settings.published if all(each in one.published for one in others)),

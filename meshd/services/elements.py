@@ -52,7 +52,7 @@ def entry_slots(
 def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
     """Return the nftables set elements that balance connections to a service over its active backends."""
     bridge = names.bridge(service.network)
-    plain = [each for each in portranges.readable(service.ports) if not is_pooled(service, each)]
+    plain = [each for each in portranges.parse_known(service.ports) if not is_pooled(service, each)]
     found = {rules.key("watched", SERVICES_MAC): b""}
     if network.internal:
         found[rules.key("internal", bridge)] = b""

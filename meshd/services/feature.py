@@ -22,7 +22,7 @@ from meshd.services.checker import Checker
 from meshd.services.context import ServiceContext
 from meshd.services.dataplane import DataPlane
 from meshd.services.declarations import Declarations
-from meshd.services.declared import Declared
+from meshd.services.declared import DeclaredServices
 from meshd.services.dnsnames import DnsNames
 from meshd.services.linkwatch import LinkWatch
 from meshd.services.liveness import Liveness
@@ -63,7 +63,7 @@ class ServicesFeature(Feature):
         self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
         self.projects = Projects(cluster, cluster.alarms, table)
         self.declarations = Declarations(table)
-        self.declared = Declared(self.ctx, table, self.declarations)
+        self.declared = DeclaredServices(self.ctx, table, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
         self.link_watch = LinkWatch(cluster)
 
@@ -145,11 +145,11 @@ class ServicesFeature(Feature):
                 Kind.LOCAL_NETWORK: index_network,
             },
             on_record={Kind.SERVICE: release_address},
-            tasks=[plane.follow, plane.do_chores, exchange.run],
+            tasks=[plane.follow, plane.run_cleanup, exchange.run],
             on_leave=[plane.withdraw],
             jobs=[
                 Job(plane.recheck, every_s=RECHECK_S),
-                Job(partial(manage.tidy_local, self.ctx), every_s=RECHECK_S),
+                Job(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
             ],
             rulesets=plane.balancer.rulesets,
             extend_view=[

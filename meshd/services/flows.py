@@ -102,7 +102,7 @@ class StaleFlows:
         to_host = flow.dst in local or (version == 4 and flow.dst[0] == LOOPBACK_V4)
         for frontend in self._by_port.get((version, None if to_host else flow.dst, flow.dport), ()):
             offset = flow.dport - frontend.ports.port if flow.from_port else 0
-            target = flow.from_, flow.from_port - offset
+            target = flow.reply_src, flow.from_port - offset
             if not frontend.ports.has_address(flow.dst):
                 continue
             if frontend in self._allowed:

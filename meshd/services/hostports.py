@@ -67,7 +67,7 @@ class PortUsers:
             users._users.add(holder, Publication(0, None, port, port, 1, PROTOCOLS["udp"]))
         for id_ in cluster.attachments:
             if (endpoint := cluster.endpoints.get(id_)) is not None:
-                for each in publish.readable(endpoint.published):
+                for each in publish.parse_known(endpoint.published):
                     users._users.add(f"endpoint {endpoint.name}", each)
         return users
 
@@ -97,7 +97,7 @@ async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
     """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
     users, found = await PortUsers.read(cluster), []
     singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
-    for each in (*singles, *portranges.readable(question.ranges)):
+    for each in (*singles, *portranges.parse_known(question.ranges)):
         if holders := users.holders(each, question.families):
             found.append(Taken((min(holders), each.protocol), holders[min(holders)]))
         elif not users.has_address(each):
@@ -108,12 +108,12 @@ async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
 async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[HostId]:
     """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
     where = ip_network(address)
-    published = (each for one in served.services.values() for each in portranges.readable(one.published))
+    published = (each for one in served.services.values() for each in portranges.parse_known(one.published))
     if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
         return []
     question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))
     answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
-    too_old = {each.id for each in capabilities.lacking("port-options", cluster.members.values(), ())}
+    too_old = {each.id for each in capabilities.members_lacking("port-options", cluster.members.values(), ())}
     return [host for host, absent in answers.items() if not absent and host not in too_old]
 
 

@@ -117,7 +117,7 @@ async def _write_update(
     spec.check_network(networks.facts(network), settings)
     check_supported(cluster, network, service.name, settings, spec.settings_of(service))
     warnings = await check_published(
-        cluster, service_table, network, settings, portranges.readable(service.published)
+        cluster, service_table, network, settings, portranges.parse_known(service.published)
     )
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
@@ -170,7 +170,7 @@ def index_address(tables: Tables, clock: Clock, change: Change) -> None:
     before, after = change.former, change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
         tables.usage.unreserve(change.key.id)
-        tables.usage.rest(before.network, before.index, clock.now())
+        tables.usage.start_cooldown(before.network, before.index, clock.now())
     if isinstance(after, Service):
         tables.usage.reserve(after.network, after.index, change.key.id)
 
@@ -182,7 +182,7 @@ async def release_address(tables: Tables, writer: RecordWriter, service: Service
         await writer.commit([grant])
 
 
-async def tidy_local(ctx: ServiceContext) -> None:
+async def clean_up_local(ctx: ServiceContext) -> None:
     """Delete the services of removed bridge networks, and resolve address clashes with endpoints.
 
     If an endpoint has a service's address, the service gets a new one. That can happen after a downgrade: an
@@ -242,12 +242,12 @@ async def check_published(
 
     The ports in ``had`` are published now, and are either kept or given up.
     """
-    wanted = (each for each in portranges.readable(settings.published) if each not in had)
+    wanted = (each for each in portranges.parse_known(settings.published) if each not in had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     if not added:
         return []
     for other in service_table.values():
-        for theirs, own in itertools.product(portranges.readable(other.published), added):
+        for theirs, own in itertools.product(portranges.parse_known(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{cluster.networks[other.network].name}/{other.name}"
                 how = "" if own.is_plain and theirs.is_plain else f" ({theirs})"
@@ -297,13 +297,13 @@ async def _write_new(
         await cluster.writer.commit([*grants, item])
     finally:
         cluster.usage.unreserve(to.endpoint)
-    if grants and _lost(cluster, item):
+    if grants and _lost_create_race(cluster, item):
         await release_address(cluster, cluster.writer, service)
     space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return True
 
 
-def _lost(tables: Tables, item: Item) -> bool:
+def _lost_create_race(tables: Tables, item: Item) -> bool:
     """Return whether another host created the same service concurrently, and its record replaced ``item``."""
     return records.ended(item, tables.store.get(item.kind, item.id)) is not None
 
@@ -317,7 +317,7 @@ def _highest_free(tables: Tables, clock: Clock, layout: Layout, network: Item) -
     use, now = tables.usage.of(network.id), clock.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
-            free = index not in use.holders and not use.cooling(index, now)
+            free = index not in use.holders and not use.is_cooling_down(index, now)
             if free and part.why_reserved(index) is None and not part.looks_like_network(index):
                 return index
     return None

@@ -14,7 +14,7 @@ from meshd.runtime.eventlog import endpoint_fields
 from meshd.runtime.events import EventBus
 from meshd.runtime.tables import Tables
 from meshd.services.table import Backend, ServiceId, ServiceTable
-from meshd.services.trouble import Trouble
+from meshd.services.trouble import FaultHistory
 from meshd.state import checkresults, readiness
 from meshd.state.checkresults import Result
 from meshd.state.store import Change
@@ -33,19 +33,21 @@ class _Faults:
     """The recent faults of one service."""
 
     def __init__(self) -> None:
-        self.outage = Trouble()  # the service has no ready backend
-        self._backends: dict[EndpointId, Trouble] = {}  # the backend is out of service
+        self.outage = FaultHistory()  # the service has no ready backend
+        self._backends: dict[EndpointId, FaultHistory] = {}  # the backend is out of service
         self.review_at = math.inf  # when ``update`` is due even without a change
 
     def update(self, service: Service, backends: Sequence[Backend], now: float) -> None:
         """Note the present states of the service's backends."""
         out, before = {*_out_of_service(service, backends)}, self._backends
-        troubles = {b.id: before.get(b.id) or Trouble() for b in backends if b.id in out or b.id in before}
+        troubles = {
+            b.id: before.get(b.id) or FaultHistory() for b in backends if b.id in out or b.id in before
+        }
         times = [trouble.update(now, present=id_ in out) for id_, trouble in troubles.items()]
         self._backends = {id_: trouble for id_, trouble in troubles.items() if not trouble.is_over}
         is_up = any(
             each.state == "ready"
-            or (_is_busy(service, each) and not troubles.get(each.id, Trouble()).lasting)
+            or (_is_busy(service, each) and not troubles.get(each.id, FaultHistory()).lasting)
             for each in backends
         )
         self.review_at = min((*times, self.outage.update(now, present=not is_up)))
@@ -169,7 +171,7 @@ class Monitor:
                 self._events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
     def _names(self, service: Service) -> tuple[str, str]:
-        return self._tables.networks.shown(service.network) or text_id(service.network), service.name
+        return self._tables.networks.display_name(service.network) or text_id(service.network), service.name
 
     def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
         network, name = self._names(service)

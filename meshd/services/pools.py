@@ -50,7 +50,7 @@ def of_ports(rules: Ruleset, service: Service) -> Elements:
     """Return the set elements that translate a service's pooled ports. They do not depend on the backends."""
     return {
         rules.key(name, ip, PROTOCOLS[each.protocol], port): rules.value(name, each.target_of(port))
-        for each in portranges.readable(service.ports)
+        for each in portranges.parse_known(service.ports)
         if is_pooled(service, each)
         for ip in service.ips
         for name in (f"pool_ports{family(ip)}",)
@@ -61,7 +61,7 @@ def of_ports(rules: Ruleset, service: Service) -> Elements:
 def of_service(rules: Ruleset, service: Service, backends: Sequence[Backend]) -> Elements:
     """Return the set elements that balance connections to a service's pooled ports."""
     found: Elements = {}
-    if not any(is_pooled(service, each) for each in portranges.readable(service.ports)):
+    if not any(is_pooled(service, each) for each in portranges.parse_known(service.ports)):
         return found
     for ip in service.ips:
         version = family(ip)

@@ -68,7 +68,7 @@ class Projects:
                 and len(projects := {each.project for each in claims}) > 1
             ):
                 network, name, *_ = claims[0]
-                self._shared[id_] = f"{self._tables.networks.shown(network)}/{name}", sorted(projects)
+                self._shared[id_] = f"{self._tables.networks.display_name(network)}/{name}", sorted(projects)
             await trio.lowlevel.checkpoint()
         self._alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
 

@@ -35,7 +35,11 @@ class Publishing:
                 self.closed[claim] = old[claim]
             else:
                 self.closed[claim] = _unchecked(claim.ports, old) if self.checks_first else None
-        rivals = (rival for claim in (*old, *claims_of(id_, service)) for rival in self._served.rivals(claim))
+        rivals = (
+            rival
+            for claim in (*old, *claims_of(id_, service))
+            for rival in self._served.conflicting_claims(claim)
+        )
         return self._reopen({id_, *(rival.service for rival in rivals)}) - {id_}
 
     def checked(self, taken: Mapping[Claim, Set[int]]) -> set[ServiceId]:
@@ -57,7 +61,9 @@ class Publishing:
         def age(each: Claim) -> tuple[int, ServiceId]:
             return self._served.services[each.service].created_ms, each.service
 
-        return sorted((each for each in self._served.rivals(claim) if age(each) < age(claim)), key=age)
+        return sorted(
+            (each for each in self._served.conflicting_claims(claim) if age(each) < age(claim)), key=age
+        )
 
     def forwarded(self, id_: ServiceId) -> Sequence[PortRange]:
         """Return a service's open host ports, mapped to the backends' ports."""
@@ -90,7 +96,7 @@ class Publishing:
         for claim in claims_of(id_, service):
             lost = {port for each in self.winners(claim) for port in claim.ports.shared(each.ports)}
             for part in claim.ports.without(lost.union(self.closed[claim] or ())):
-                yield from portranges.to_backends(part, portranges.readable(service.ports))
+                yield from portranges.to_backends(part, portranges.parse_known(service.ports))
 
 
 def _unchecked(ports: PortRange, old: Mapping[Claim, Set[int] | None]) -> set[int]:

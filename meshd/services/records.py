@@ -58,7 +58,9 @@ def created(service: Service, before: Item | None, random: int) -> Item:
     """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
     version = edits.service_creation(before, service.creator, service.created_ms, random)
     kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
-    return edits.building_on(before, Item(kind, service_id(service.network, service.name), version, service))
+    return edits.with_ancestry(
+        before, Item(kind, service_id(service.network, service.name), version, service)
+    )
 
 
 def updated(
@@ -67,14 +69,16 @@ def updated(
     """Build the next version of a service's record. Its source stays the same unless one is given."""
     source = source or source_of(body_of(item))
     body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
-    return edits.building_on(item, Item(item.kind, item.id, edits.update(item, me, now_ms), body))
+    return edits.with_ancestry(item, Item(item.kind, item.id, edits.update(item, me, now_ms), body))
 
 
 def removed(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
     body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict())
-    return edits.building_on(item, Item(item.kind, item.id, edits.service_removal(item, me), body, dead=True))
+    return edits.with_ancestry(
+        item, Item(item.kind, item.id, edits.service_removal(item, me), body, dead=True)
+    )
 
 
 def ended(before: Item | None, after: Item | None) -> Service | None:

@@ -33,7 +33,7 @@ class _Frontends(NamedTuple):
 
     @classmethod
     def of(cls, service: Service) -> "_Frontends":
-        published = (each for each in portranges.readable(service.published) if each.protocol == "tcp")
+        published = (each for each in portranges.parse_known(service.published) if each.protocol == "tcp")
         targets = (each.target for each in port_maps(service.ports) if each.protocol == "tcp")
         return cls(tuple(service.ips), tuple(published), frozenset(targets))
 
@@ -46,7 +46,7 @@ class _Frontends(NamedTuple):
         )
 
 
-class Ending:
+class PendingResets:
     """The backend addresses whose TCP connections have yet to be ended."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class Ending:
             elif flows is Flows.KEEP and ip in self._pending:  # the backend has recovered before a retry
                 self._pending[ip].pop(_Frontends.of(service), None)
 
-    def restore(self, earlier: "Ending") -> None:
+    def restore(self, earlier: "PendingResets") -> None:
         """Take back the backends of a cleanup that has failed."""
         for ip, services in earlier._pending.items():
             for frontends, flows in services.items():
@@ -84,10 +84,10 @@ class Ending:
         published port, even if the port number is the same.
         """
         tracked = connection.tracked
-        return tracked.from_ in self.detached or any(
+        return tracked.reply_src in self.detached or any(
             (flows is Flows.RESET or (flows is Flows.MOVE and not connection.answered))
             and frontends.carry(tracked, service_ips)
-            for frontends, flows in self._pending.get(tracked.from_, {}).items()
+            for frontends, flows in self._pending.get(tracked.reply_src, {}).items()
         )
 
 

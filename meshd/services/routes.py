@@ -6,7 +6,7 @@ import msgspec
 import trio
 
 from meshd.errors import NotFound
-from meshd.http.route import Call, Made, Query, Route
+from meshd.http.route import Call, CreateResult, Query, Route
 from meshd.model import text_id, text_ip
 from meshd.networks import networks
 from meshd.runtime.clusterlock import ClusterLock
@@ -119,13 +119,13 @@ async def _list_services(tables: Tables, service_table: ServiceTable, call: Call
 
 async def _create_service(
     ctx: ServiceContext, cluster_lock: ClusterLock, call: Call, body: ServiceRequest
-) -> Made[ServiceShape]:
+) -> CreateResult[ServiceShape]:
     """Create a service.
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
     async with cluster_lock.held(f"service {body.name.lower()}"):
         outcome = await manage.create(ctx, body)
-    return Made(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
+    return CreateResult(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
 
 
 async def _get_service(tables: Tables, service_table: ServiceTable, call: Call) -> ServiceShape:

@@ -138,7 +138,7 @@ def capabilities_for(settings: Settings) -> dict[str, str]:
     found = {"--spread": "port-options"} if settings.spread else {}
     for option, texts in (("--port", settings.ports), ("--publish", settings.published)):
         found |= {
-            f"{option} {each}": "port-options" for each in portranges.readable(texts) if not each.is_plain
+            f"{option} {each}": "port-options" for each in portranges.parse_known(texts) if not each.is_plain
         }
     if checkspec.is_extended(settings.check):
         found[f"--check '{settings.check}'"] = checkspec.CAPABILITY
@@ -170,7 +170,7 @@ def families_of(network: Network) -> list[int]:
 
 
 def _check_families(network: Network, settings: Settings) -> None:
-    for each in portranges.readable(settings.published):
+    for each in portranges.parse_known(settings.published):
         if each.where is not None and each.where.version not in families_of(network):
             raise BadRequest(
                 f"publish: {each} needs IPv{each.where.version}, which network {network.name} lacks",
@@ -181,7 +181,7 @@ def _check_families(network: Network, settings: Settings) -> None:
 @functools.lru_cache(1024)
 def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
     """List a service's own ports one by one, given the ports and ranges in its record."""
-    ranges = (each for each in portranges.readable(texts) if each.where is None)
+    ranges = (each for each in portranges.parse_known(texts) if each.where is None)
     return tuple(PortMap(port, each.target_of(port), each.protocol) for each in ranges for port in each.ports)
 
 

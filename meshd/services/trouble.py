@@ -8,7 +8,7 @@ FLAPS, FLAPS_WITHIN_S = 3, 60.0
 STEADY_S = 20.0
 
 
-class Trouble:
+class FaultHistory:
     """The recent history of one fault, such as "this backend is not ready"."""
 
     def __init__(self) -> None:

@@ -59,7 +59,7 @@ class DigestTable:
         self.count = 1  # the number of buckets: a power of two that grows with the number of records
         self._buckets = [_Bucket()]
         # The buckets being built while their number is doubled: two for each bucket split so far.
-        self._halves: list[_Bucket] = []
+        self._next_buckets: list[_Bucket] = []
 
     def __len__(self) -> int:
         return len(self._hashes)
@@ -79,10 +79,10 @@ class DigestTable:
         delta = value - self._hashes.get(key, 0)
         self._hashes[key] = value
         self._root = (self._root + delta) % _MODULUS
-        for bucket in self._homes(key):
+        for bucket in self._buckets_for(key):
             bucket.sum = (bucket.sum + delta) % _MODULUS
             bucket.keys[key] = None
-        if self._halves or len(self._hashes) > 2 * BUCKET_ITEMS * self.count:
+        if self._next_buckets or len(self._hashes) > 2 * BUCKET_ITEMS * self.count:
             self._grow()
 
     def remove(self, key: Key) -> None:
@@ -91,29 +91,29 @@ class DigestTable:
         if value is None:
             return
         self._root = (self._root - value) % _MODULUS
-        for bucket in self._homes(key):
+        for bucket in self._buckets_for(key):
             bucket.sum = (bucket.sum - value) % _MODULUS
             bucket.keys.pop(key, None)
 
-    def _homes(self, key: Key) -> Iterator[_Bucket]:
+    def _buckets_for(self, key: Key) -> Iterator[_Bucket]:
         """Yield the bucket of a record's ``key``, and also its future bucket if the current one is split.
 
         Buckets are split in two, a few at a time, while their number is being doubled.
         """
         yield self._buckets[bucket_of(key, self.count)]
-        if self._halves and (index := bucket_of(key, 2 * self.count)) < len(self._halves):
-            yield self._halves[index]
+        if self._next_buckets and (index := bucket_of(key, 2 * self.count)) < len(self._next_buckets):
+            yield self._next_buckets[index]
 
     def _grow(self) -> None:
         """Split the next SPLITS_A_PUT buckets, and switch to the larger table after the last one."""
         if self.count >= MAX_BUCKETS:
             return
-        first = len(self._halves) // 2
+        first = len(self._next_buckets) // 2
         for bucket in self._buckets[first : first + SPLITS_A_PUT]:
-            self._halves += self._split(bucket)
-        if len(self._halves) == 2 * self.count:
+            self._next_buckets += self._split(bucket)
+        if len(self._next_buckets) == 2 * self.count:
             self.count *= 2
-            self._buckets, self._halves = self._halves, []
+            self._buckets, self._next_buckets = self._next_buckets, []
 
     def _split(self, bucket: _Bucket) -> tuple[_Bucket, _Bucket]:
         halves = _Bucket(), _Bucket()

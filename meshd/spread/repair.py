@@ -25,7 +25,7 @@ def bucket_messages(store: Store, count: int) -> list[Buckets]:
     ]
 
 
-def differing(store: Store, theirs: Buckets) -> list[int]:
+def differing_buckets(store: Store, theirs: Buckets) -> list[int]:
     """Return the numbers of the buckets whose hash in a peer's message differs from this host's hash."""
     width = BUCKET_HASH_BYTES
     mine = store.digests.hashes(theirs.count)[theirs.first * width :]
@@ -34,13 +34,13 @@ def differing(store: Store, theirs: Buckets) -> list[int]:
     return [theirs.first + number for number, at in both if theirs.hashes[at] != mine[at]]
 
 
-def _stored(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
+def _stored_records(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
     return filter(None, map(store.lookup, keys))
 
 
 def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
     """Return the stamp (key and version) of every record in ``buckets``."""
-    items = _stored(store, store.digests.keys_in(buckets, count))
+    items = _stored_records(store, store.digests.keys_in(buckets, count))
     return [Stamp(item.kind, item.id, item.version) for item in items]
 
 
@@ -62,7 +62,7 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
         yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
 
 
-def few_stamps(
+def stamp_messages_if_few(
     store: Store, buckets: Sequence[int], count: int, *, most_buckets: int, limit: int
 ) -> list[Stamps] | None:
     """Return messages with the keys and versions in ``buckets``, or None if there are too many for UDP.
@@ -94,10 +94,12 @@ def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
         elif mine.version > stamp.version:
             send.append(mine)
     buckets = dict.fromkeys(bucket for bucket in theirs.buckets if bucket < theirs.count)
-    send += _stored(store, (key for key in store.digests.keys_in(buckets, theirs.count) if key not in named))
+    send += _stored_records(
+        store, (key for key in store.digests.keys_in(buckets, theirs.count) if key not in named)
+    )
     return send, want
 
 
-def wanted(store: Store, want: Want) -> list[Item]:
+def requested_records(store: Store, want: Want) -> list[Item]:
     """Return the records that a peer requested, as far as this host has them."""
-    return [*_stored(store, map(Key._make, want.keys))]
+    return [*_stored_records(store, map(Key._make, want.keys))]

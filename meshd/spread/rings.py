@@ -40,7 +40,7 @@ class Rings:
             return
         self._hosts.add(host)
         for number, ring in enumerate(self._rings):
-            bisect.insort(ring, (_place(number, host), host))
+            bisect.insort(ring, (_ring_position(number, host), host))
         self._neighbours = self._others = None
 
     def remove(self, host: HostId) -> None:
@@ -49,7 +49,7 @@ class Rings:
             return
         self._hosts.discard(host)
         for number, ring in enumerate(self._rings):
-            del ring[bisect.bisect_left(ring, (_place(number, host), host))]
+            del ring[bisect.bisect_left(ring, (_ring_position(number, host), host))]
         self._neighbours = self._others = None
 
     def neighbours(self) -> tuple[HostId, ...]:
@@ -57,7 +57,7 @@ class Rings:
         if self._neighbours is None:
             found: dict[HostId, None] = {}
             for number, ring in enumerate(self._rings):
-                here = bisect.bisect_left(ring, (_place(number, self._me), self._me))
+                here = bisect.bisect_left(ring, (_ring_position(number, self._me), self._me))
                 for step in (1, -1):
                     found[ring[(here + step) % len(ring)][1]] = None
             found.pop(self._me, None)
@@ -72,5 +72,5 @@ class Rings:
         return tuple(host for host in (*self.neighbours(), *extra) if host != exclude)
 
 
-def _place(ring: int, host: HostId) -> bytes:
+def _ring_position(ring: int, host: HostId) -> bytes:
     return hashlib.blake2b(host, digest_size=8, salt=ring.to_bytes(2, "big")).digest()

@@ -12,7 +12,7 @@ If the namespace is not known, the pair is UNKNOWN_NETNS and the container runti
 """
 
 
-def place_of(cookie: int, ifname: str, owner: str) -> Place:
+def namespace_and_ifname(cookie: int, ifname: str, owner: str) -> Place:
     """Return the pair that identifies an endpoint on this host: namespace cookie and interface name.
 
     If the namespace is unknown, ``owner`` (the container runtime's name for the endpoint) replaces
@@ -29,38 +29,38 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
 
         There is normally at most one, but earlier versions of meshd may have left several.
         """
-        return self._under((boot_id, place))
+        return self._keys_for((boot_id, place))
 
-    def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
+    def in_namespace(self, boot_id: str, cookie: int) -> Set[EndpointId]:
         """Return the endpoints attached to the network namespace ``cookie`` during the boot ``boot_id``."""
-        return self._under((boot_id, cookie))
+        return self._keys_for((boot_id, cookie))
 
-    def beside(self, attachment: Attachment) -> Set[EndpointId]:
+    def in_same_namespace(self, attachment: Attachment) -> Set[EndpointId]:
         """Return all endpoints in the network namespace of ``attachment``."""
-        return self._under((attachment.boot_id, _namespace(attachment)))
+        return self._keys_for((attachment.boot_id, _namespace(attachment)))
 
-    def owned(self, owner: str) -> Set[EndpointId]:
+    def of_owner(self, owner: str) -> Set[EndpointId]:
         """Return the endpoints that a container runtime knows as ``owner`` (Attachment.owner; not empty)."""
-        return self._under(("owner", owner))
+        return self._keys_for(("owner", owner))
 
     def of_container(self, container: ContainerRef) -> Set[EndpointId]:
         """Return the endpoints of the container with this runtime and id."""
-        return self._under(("container", container.runtime, container.id))
+        return self._keys_for(("container", container.runtime, container.id))
 
-    def on(self, parent: str) -> Set[EndpointId]:
+    def on_parent(self, parent: str) -> Set[EndpointId]:
         """Return the macvlan and ipvlan endpoints on a parent interface ("" for an unknown parent)."""
-        return self._under(("parent", parent))
+        return self._keys_for(("parent", parent))
 
-    def hosts_own(self) -> Set[EndpointId]:
+    def host_access(self) -> Set[EndpointId]:
         """Return this host's --host-access endpoints, which connect the host itself to a network."""
-        return self._under(HOST_NETNS)
+        return self._keys_for(HOST_NETNS)
 
     def has_device(self, name: str) -> bool:
         """Return whether any attachment has a host-side device with this name."""
         return ("device", name) in self._index
 
-    def _labels(self, value: Attachment) -> list[Hashable]:
-        place = place_of(value.netns_cookie, value.ifname, value.owner)
+    def _index_keys(self, value: Attachment) -> list[Hashable]:
+        place = namespace_and_ifname(value.netns_cookie, value.ifname, value.owner)
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
         if value.owner:
             labels.append(("owner", value.owner))

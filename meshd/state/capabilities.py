@@ -29,7 +29,7 @@ SUPPORTED: tuple[str, ...] = (
 HOSTS_NAMED = 5  # the most hosts that one error message lists
 
 
-def lacking(feature: str, members: Iterable[Member], gone: Collection[HostId]) -> list[Member]:
+def members_lacking(feature: str, members: Iterable[Member], gone: Collection[HostId]) -> list[Member]:
     """Return the members whose version of meshd lacks ``feature``, sorted by name.
 
     Members that are down are included, because their containers may still run. The hosts in ``gone``, which
@@ -44,7 +44,7 @@ def require(feature: str, members: Iterable[Member], gone: Collection[HostId], a
 
     ``action`` completes the phrase "cannot ...", as in "create service web".
     """
-    old = lacking(feature, members, gone)
+    old = members_lacking(feature, members, gone)
     if not old:
         return
     runs = "runs" if len(old) == 1 else "run"
@@ -52,12 +52,12 @@ def require(feature: str, members: Iterable[Member], gone: Collection[HostId], a
     if any(member.state is State.FAILED for member in old):
         hint += "; remove a host that will not return with: meshctl forget HOST"
     raise Conflict(
-        f"cannot {action}: {text_first(old, HOSTS_NAMED, _shown)} {runs} a version of meshd without "
+        f"cannot {action}: {text_first(old, HOSTS_NAMED, _member_text)} {runs} a version of meshd without "
         f"{feature}; nothing was changed",
         hint,
         code="old-version",
     )
 
 
-def _shown(member: Member) -> str:
+def _member_text(member: Member) -> str:
     return f"{member.facts.name} (unreachable)" if member.state is State.FAILED else member.facts.name

@@ -66,7 +66,7 @@ def services_of(endpoint: Endpoint) -> set[str]:
     return {*endpoint.passing, *endpoint.failing, *map(_name, endpoint.check_details)}
 
 
-def only(services: Collection[str], endpoint: Endpoint) -> Endpoint:
+def keep_only(services: Collection[str], endpoint: Endpoint) -> Endpoint:
     """Return the record without the results of all other services."""
     return _without(endpoint, services_of(endpoint).difference(services))
 

@@ -41,25 +41,25 @@ ANYONE = b""
 
 
 # --- versions -----------------------------------------------------------------------------------------------
-def _later(previous: int, now: int) -> int:
+def _next_time(previous: int, now: int) -> int:
     return max(previous + 1, min(now, TIME_MAX_MS))
 
 
 def update(before: Item | None, writer: bytes, now_ms: int) -> Version:
     """Return the version of an edit that replaces ``before``, which is None for a new record."""
     if before is None:
-        return Version(0, _later(-1, now_ms), writer)
+        return Version(0, _next_time(-1, now_ms), writer)
     incarnation, counter, _ = before.version
     if before.kind in (Kind.NETWORK, Kind.LOCAL_NETWORK):
         removals, updated = divmod(counter, ROUND)
-        counter = removals * ROUND + _later(updated, min(now_ms // 1000, SECONDS_MAX))
+        counter = removals * ROUND + _next_time(updated, min(now_ms // 1000, SECONDS_MAX))
         return Version(incarnation, counter, writer)
-    return Version(incarnation, _later(counter, now_ms), writer)
+    return Version(incarnation, _next_time(counter, now_ms), writer)
 
 
 def service_creation(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
     """Return the first version of a service. ``before`` is the tombstone of an earlier one of that name."""
-    created = _later(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
+    created = _next_time(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
     return Version(created << TIE_BITS | random % (1 << TIE_BITS), 0, writer)
 
 
@@ -74,19 +74,19 @@ def network_removal(before: Item, writer: bytes) -> Version:
 
 
 # --- what an edit has seen ----------------------------------------------------------------------------------
-def building_on(before: Item | None, edit: Item) -> Item:
+def with_ancestry(before: Item | None, edit: Item) -> Item:
     """Return an unsigned ``edit`` that lists its own version, that of ``before``, and their predecessors."""
     if edit.kind >= FIRST_LOCAL_KIND:
-        return bare(edit)
+        return without_metadata(edit)
     versions = [edit.version]
     if before is not None:
         versions += seen_by(before)
-        if not is_listing(before):
+        if not has_ancestry(before):
             versions.append(before.version._replace(writer=ANYONE))
     return with_seen(edit, _latest(versions, HOSTS_LISTED))
 
 
-def bare(edit: Item) -> Item:
+def without_metadata(edit: Item) -> Item:
     """Return an edit without its signature and its list of versions."""
     return with_seen(edit, ())
 
@@ -96,7 +96,7 @@ def is_live_rule(item: Item) -> bool:
     return item.kind == Kind.RULE and not item.dead
 
 
-def is_listing(item: Item) -> bool:
+def has_ancestry(item: Item) -> bool:
     """Return whether a record lists the versions that it builds on. Earlier versions of meshd do not."""
     return item.version in seen_by(item)
 
@@ -105,20 +105,20 @@ def overrules(winner: Item, loser: Item) -> bool:
     """Return whether ``winner`` is known to have replaced ``loser`` without building on it."""
     seen = seen_by(winner)
     # An earlier version of meshd copies the list unchanged, which still shows whether it knew a listing edit.
-    can_tell = is_listing(winner) or (bool(seen) and is_listing(loser))
+    can_tell = has_ancestry(winner) or (bool(seen) and has_ancestry(loser))
     return can_tell and winner.version > loser.version and not _covers(seen, loser.version)
 
 
-def removing_with(contents: Iterable[Item], tombstone: Item) -> Item:
+def tombstone_with_ancestry(contents: Iterable[Item], tombstone: Item) -> Item:
     """Return a network's tombstone that lists each host's latest edit of the network or its ``contents``."""
     times = (_time(item.kind, version) for item in contents for version in (item.version, *seen_by(item)))
     return with_seen(tombstone, _latest([Version(0, 0, ANYONE), *times], SEEN_MAX - 1))
 
 
-def sweeps_away(tombstone: Item, edit: Item) -> bool:
+def removal_overrides(tombstone: Item, edit: Item) -> bool:
     """Return whether a network was removed without knowledge of an edit of the network or its contents."""
     seen = seen_by(tombstone)
-    is_timed = is_listing(edit) or is_live_rule(edit)
+    is_timed = has_ancestry(edit) or is_live_rule(edit)
     return bool(seen) and is_timed and not _covers(seen, _time(edit.kind, edit.version))
 
 

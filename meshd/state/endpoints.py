@@ -15,7 +15,7 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         self._hosts: dict[NetworkId, dict[HostId, None]] = {}
         self._networks: dict[HostId, dict[NetworkId, None]] = {}
 
-    def users(self, network: NetworkId) -> Counter[HostId]:
+    def count_by_host(self, network: NetworkId) -> Counter[HostId]:
         """Count a network's endpoints by host."""
         return Counter({host: len(self.at(network, host)) for host in self._hosts.get(network, ())})
 
@@ -30,7 +30,7 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
 
     def at(self, network: NetworkId, host: HostId) -> Set[EndpointId]:
         """Return a host's endpoints on a network. The caller must not modify the result."""
-        return self._under((network, host))
+        return self._keys_for((network, host))
 
     def of(self, host: HostId) -> Iterator[EndpointId]:
         """Yield a host's endpoints, network by network."""
@@ -45,16 +45,16 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         """Return the hosts that have endpoints."""
         return set(self._networks)
 
-    def _labels(self, value: Endpoint) -> list[tuple[NetworkId, HostId]]:
+    def _index_keys(self, value: Endpoint) -> list[tuple[NetworkId, HostId]]:
         return [(value.network, value.host)]
 
-    def _list(self, key: EndpointId, value: Endpoint) -> None:
-        super()._list(key, value)
+    def _add_to_index(self, key: EndpointId, value: Endpoint) -> None:
+        super()._add_to_index(key, value)
         self._hosts.setdefault(value.network, {})[value.host] = None
         self._networks.setdefault(value.host, {})[value.network] = None
 
-    def _unlist(self, key: EndpointId, value: Endpoint) -> None:
-        super()._unlist(key, value)
+    def _remove_from_index(self, key: EndpointId, value: Endpoint) -> None:
+        super()._remove_from_index(key, value)
         if not self.at(value.network, value.host):
             for index, one, other in (
                 (self._hosts, value.network, value.host), (self._networks, value.host, value.network),

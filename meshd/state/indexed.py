@@ -9,7 +9,7 @@ V = TypeVar("V")
 
 
 class IndexedDict(dict[K, V], ABC):
-    """A dict that also indexes its values under secondary keys, which ``_labels`` returns.
+    """A dict that also indexes its values under secondary keys, which ``_index_keys`` returns.
 
     Modify it only with ``d[key] = value``, ``del`` and ``pop``; other methods bypass the index. ``copy``
     returns a plain dict and is atomic, which plan/view.py relies on.
@@ -20,19 +20,19 @@ class IndexedDict(dict[K, V], ABC):
         self._index: dict[Hashable, dict[K, None]] = {}
 
     @abstractmethod
-    def _labels(self, value: V) -> Iterable[Hashable]:
+    def _index_keys(self, value: V) -> Iterable[Hashable]:
         """Return the secondary keys under which a value is indexed."""
 
-    def _under(self, label: Hashable) -> Set[K]:
+    def _keys_for(self, label: Hashable) -> Set[K]:
         """Return the dict keys of the values with the secondary key ``label``. Do not modify the result."""
         return self._index.get(label, {}).keys()
 
-    def _list(self, key: K, value: V) -> None:
-        for label in self._labels(value):
+    def _add_to_index(self, key: K, value: V) -> None:
+        for label in self._index_keys(value):
             self._index.setdefault(label, {})[key] = None
 
-    def _unlist(self, key: K, value: V) -> None:
-        for label in self._labels(value):
+    def _remove_from_index(self, key: K, value: V) -> None:
+        for label in self._index_keys(value):
             there = self._index[label]
             del there[key]
             if not there:
@@ -40,16 +40,16 @@ class IndexedDict(dict[K, V], ABC):
 
     def __setitem__(self, key: K, value: V) -> None:
         if key in self:
-            self._unlist(key, self[key])
-        self._list(key, value)
+            self._remove_from_index(key, self[key])
+        self._add_to_index(key, value)
         super().__setitem__(key, value)
 
     def __delitem__(self, key: K) -> None:
-        self._unlist(key, self[key])
+        self._remove_from_index(key, self[key])
         super().__delitem__(key)
 
     def pop(self, key: K, *default: Any) -> Any:
         """Remove a value and return it, or ``default``."""
         if key in self:
-            self._unlist(key, self[key])
+            self._remove_from_index(key, self[key])
         return super().pop(key, *default)

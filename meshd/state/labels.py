@@ -106,13 +106,15 @@ def mistyped(wanted: Iterable[str], present: Sequence[str]) -> list[str]:
     The result is empty unless each wanted one has a counterpart that is equal or differs by one slip.
     """
     found = [
-        each if each in present else next((other for other in present if _one_slip(each, other)), "")
+        each
+        if each in present
+        else next((other for other in present if _differ_by_one_typo(each, other)), "")
         for each in wanted
     ]
     return found if all(found) else []
 
 
-def _one_slip(one: str, other: str) -> bool:
+def _differ_by_one_typo(one: str, other: str) -> bool:
     """Return whether two texts differ only in case, in one character, or by two swapped characters."""
     one, other = one.lower(), other.lower()
     for _ in range(2):  # strip the common start, and then the common end

@@ -36,32 +36,32 @@ class NetworkIndex(IndexedDict[NetworkId, Network]):
         A network that takes new endpoints comes before one that is being removed, and a network in use before
         an empty one. Otherwise the lowest id is first, which is the only rule that earlier versions know.
         """
-        ids = self._under(name)
+        ids = self._keys_for(name)
         if name not in self.shared_names:
             return [*ids]
         used = self._in_use(ids)
         return sorted(ids, key=lambda id_: (self[id_].removing, id_ not in used, id_))
 
-    def shown(self, id_: NetworkId) -> str | None:
+    def display_name(self, id_: NetworkId) -> str | None:
         """Return a network's display name, or None if the id is unknown."""
         network = self.get(id_)
-        return None if network is None else _shown(network.name, self.all_named(network.name))[id_]
+        return None if network is None else _display_names(network.name, self.all_named(network.name))[id_]
 
-    def _labels(self, value: Network) -> tuple[str]:
+    def _index_keys(self, value: Network) -> tuple[str]:
         return (value.name,)
 
-    def _list(self, key: NetworkId, value: Network) -> None:
-        super()._list(key, value)
-        if len(self._under(value.name)) > 1:
+    def _add_to_index(self, key: NetworkId, value: Network) -> None:
+        super()._add_to_index(key, value)
+        if len(self._keys_for(value.name)) > 1:
             self.shared_names.add(value.name)
 
-    def _unlist(self, key: NetworkId, value: Network) -> None:
-        super()._unlist(key, value)
-        if len(self._under(value.name)) <= 1:
+    def _remove_from_index(self, key: NetworkId, value: Network) -> None:
+        super()._remove_from_index(key, value)
+        if len(self._keys_for(value.name)) <= 1:
             self.shared_names.discard(value.name)
 
 
-def _shown(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str]:
+def _display_names(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str]:
     """Return the display names of networks that share one name, which the first of them keeps."""
     first, *others = alike
     shown = {first: name}
@@ -79,11 +79,11 @@ def resolve(name_or_id: str, networks: NetworkIndex) -> NetworkId:
 
     Raises NotFound, suggesting similar names, or Conflict if the prefix is ambiguous.
     """
-    shown = {id_: str(networks.shown(id_)) for id_ in networks}
+    shown = {id_: str(networks.display_name(id_)) for id_ in networks}
     for key, name in shown.items():
         if name == name_or_id:
             return key
-    found = sorted(_beginning(name_or_id, networks))
+    found = sorted(_ids_with_prefix(name_or_id, networks))
     if len(found) > 1:
         told = ", ".join(f"{shown[key]} ({key.hex()[:12]})" for key in found[:4])
         raise Conflict(
@@ -96,13 +96,13 @@ def resolve(name_or_id: str, networks: NetworkIndex) -> NetworkId:
     raise NotFound(f"no network {name_or_id[:QUOTED_MAX_CHARS]!r}", hint, choices=near)
 
 
-def hosts_meant(name_or_id: str, names: Mapping[HostId, str]) -> set[HostId]:
+def matching_hosts(name_or_id: str, names: Mapping[HostId, str]) -> set[HostId]:
     """Find hosts by name or id, or failing that by id prefix. Several hosts may share a name."""
     exact = {host for host, name in names.items() if name_or_id in (name, host.hex())}
-    return exact or set(_beginning(name_or_id, names))
+    return exact or set(_ids_with_prefix(name_or_id, names))
 
 
-def _beginning(text: str, ids: Iterable[bytes]) -> list[bytes]:
+def _ids_with_prefix(text: str, ids: Iterable[bytes]) -> list[bytes]:
     prefix = text.lower()
     if len(prefix) < ID_PREFIX_MIN_CHARS or not set(prefix) <= set(string.hexdigits):
         return []

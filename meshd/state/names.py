@@ -15,8 +15,8 @@ class Names:
     """Each network's endpoints by name, alias and address. Names are case-insensitive."""
 
     def __init__(self) -> None:
-        self._named: _Index = {}
-        self._at: _Index = {}
+        self._by_name: _Index = {}
+        self._by_address: _Index = {}
         # How many names are subdomains of each domain: "a.b.c" counts under "b.c" and "c".
         self._parents: Counter[tuple[NetworkId, str]] = Counter()
 
@@ -24,24 +24,24 @@ class Names:
         """Update the name and address lookup tables for an endpoint that was added, changed or removed."""
         if before is not None:
             for name in names_of(before):
-                _take(self._named, before.network, name, id_)
+                _discard(self._by_name, before.network, name, id_)
                 self._count_parents(before.network, name, -1)
             for ip in before.ips:
-                _take(self._at, before.network, ip, id_)
+                _discard(self._by_address, before.network, ip, id_)
         if after is not None:
             for name in names_of(after):
-                _add(self._named, after.network, name, id_)
+                _add(self._by_name, after.network, name, id_)
                 self._count_parents(after.network, name, 1)
             for ip in after.ips:
-                _add(self._at, after.network, ip, id_)
+                _add(self._by_address, after.network, ip, id_)
 
     def named(self, network: NetworkId, name: str) -> tuple[EndpointId, ...]:
         """Return the endpoints on a network that have this name, which must be in lower case."""
-        return _ids(self._named.get(network, {}).get(name))
+        return _ids(self._by_name.get(network, {}).get(name))
 
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
         """Return a network's endpoints with this address. There are several only after a partition."""
-        return _ids(self._at.get(network, {}).get(ip))
+        return _ids(self._by_address.get(network, {}).get(ip))
 
     def is_parent(self, network: NetworkId, name: str) -> bool:
         """Return whether any endpoint name on the network is a subdomain of ``name``, as a.b is of b."""
@@ -78,7 +78,7 @@ def _add(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -
         of_network[key] = (*_ids(found), id_)
 
 
-def _take(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
+def _discard(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
     of_network = index[network]
     left = tuple(each for each in _ids(of_network[key]) if each != id_)
     if left:

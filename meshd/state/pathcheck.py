@@ -64,7 +64,7 @@ def mismatches(
     mine = hosts.get(me)
     if mine is None:
         return []
-    found = _differ(me, mine, [host for host in alive if host != me], hosts, name_of)
+    found = _underlay_mismatch(me, mine, [host for host in alive if host != me], hosts, name_of)
     overlays = [network for network in networks.values() if network.driver == "overlay"]
     if not overlays:
         return found
@@ -109,7 +109,7 @@ def _loses_ipv6(limit: Limit, network: Network) -> bool:
     return _has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
 
 
-def _differ(
+def _underlay_mismatch(
     me: HostId,
     mine: HostFacts,
     others: Collection[HostId],

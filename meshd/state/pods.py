@@ -22,8 +22,8 @@ and forwards the queries of all namespaces.
 
 def full_name(pod: str, namespace: str) -> str:
     """Return the name of a pod's endpoint. An overlong pod or namespace name is shortened with a hash."""
-    tail = f".{_fit(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
-    return _fit(pod, NAME_MAX_CHARS - len(tail)) + tail
+    tail = f".{_shorten(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
+    return _shorten(pod, NAME_MAX_CHARS - len(tail)) + tail
 
 
 def namespace_of(name: str) -> str:
@@ -60,7 +60,7 @@ def _split(name: str) -> tuple[str, str]:
     return (pod, namespace) if pod and name.endswith(SUFFIX) else ("", "")
 
 
-def _fit(text: str, limit: int) -> str:
+def _shorten(text: str, limit: int) -> str:
     if len(text) <= limit:
         return text
     digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()

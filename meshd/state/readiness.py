@@ -131,7 +131,7 @@ _BEST: _Rank = (0, 0)
 
 def overall(endpoint: Endpoint) -> Readiness:
     """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
-    found = _own(endpoint)
+    found = _own_readiness(endpoint)
     if found is READY and (failed := checkresults.failed(endpoint)):
         return Readiness("unhealthy", f"it fails the health check of service {', '.join(failed)}")
     return found
@@ -147,13 +147,15 @@ def backends(
     whose host has lost only its daemon, and last those that this host seems unable to reach.
     """
     offered = {len(ip) for ip in service.ips}
-    judged = [_judge(service, offered, network, id_, endpoint, reach) for id_, endpoint in endpoints]
+    judged = [
+        _evaluate_backend(service, offered, network, id_, endpoint, reach) for id_, endpoint in endpoints
+    ]
     best: dict[int, _Rank] = {}  # by the length of the address
     for _, ranks in judged:
         for ip, rank in ranks.items():
             if len(ip) not in best or rank < best[len(ip)]:
                 best[len(ip)] = rank
-    return [_among_others(backend, ranks, best) for backend, ranks in judged]
+    return [_rank_against_best(backend, ranks, best) for backend, ranks in judged]
 
 
 def replicas(
@@ -174,26 +176,26 @@ def replicas(
     return [each for rank, each in ranked if rank == best]
 
 
-def _own(endpoint: Endpoint) -> Readiness:
+def _own_readiness(endpoint: Endpoint) -> Readiness:
     """Return an endpoint's readiness, apart from the services' checks."""
     found = _DRAINED if endpoint.draining else _BY_HEALTH.get(endpoint.health, READY)
     # Losing its interface is the expected end of a draining endpoint.
     return found if found.state == "draining" else _BY_LINK.get(endpoint.link, found)
 
 
-def _judge(
+def _evaluate_backend(
     service: Service, offered: Set[int], network: Network, id_: EndpointId, endpoint: Endpoint, reach: Reach
 ) -> tuple[Backend, dict[bytes, _Rank]]:
     """Judge one backend by itself. Return it, with the rank of each address that may get connections.
 
     ``offered`` holds the lengths of the service's addresses.
     """
-    own = _own(endpoint)
+    own = _own_readiness(endpoint)
     at = dict.fromkeys(endpoint.ips, own)
     if own is READY and service.check:
         checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
         at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, _version(ip))] for ip in checked}
-        own = _combined(at)
+        own = _combine_results(at)
     shown, doubt, silence = own, 0, reach.silent.get(id_)
     if endpoint.host in reach.failed:
         shown, doubt = _HOST_FAILED, 2 if silence else 1
@@ -209,7 +211,7 @@ def _judge(
     return Backend(id_, endpoint, shown.state, shown.reason, active=bool(ranks), flows=flows), ranks
 
 
-def _among_others(backend: Backend, ranks: Mapping[bytes, _Rank], best: Mapping[int, _Rank]) -> Backend:
+def _rank_against_best(backend: Backend, ranks: Mapping[bytes, _Rank], best: Mapping[int, _Rank]) -> Backend:
     """Complete the verdict on a backend, given the best rank that any backend has in each IP version."""
     used = [ip for ip, rank in ranks.items() if rank == best[len(ip)]]
     if len(used) < len(backend.endpoint.ips):
@@ -221,7 +223,7 @@ def _among_others(backend: Backend, ranks: Mapping[bytes, _Rank], best: Mapping[
     return backend
 
 
-def _combined(at: Mapping[bytes, Readiness]) -> Readiness:
+def _combine_results(at: Mapping[bytes, Readiness]) -> Readiness:
     """Combine the check results at a backend's addresses. One address that passes makes the backend ready."""
     if len(found := {*at.values()}) == 1:
         return found.pop()

@@ -56,10 +56,12 @@ class Store:
         self._kinds: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
         self._highest: dict[HostId, int] = {}  # the highest endpoint sequence number seen from each host
-        self._ended: dict[bytes, None] = {}  # the ids of the tombstones of endpoints on host-local networks
+        self._local_tombstones: dict[
+            bytes, None
+        ] = {}  # the ids of the tombstones of endpoints on host-local networks
         self._history: dict[Key, list[Item]] = {}  # replaced records, oldest first
         self.digests = DigestTable(secret)
-        self.shut_out: set[HostId] = set()
+        self.excluded_hosts: set[HostId] = set()
         """The hosts that are not admitted to the cluster. Their endpoint records are dropped and refused."""
 
     @property
@@ -104,7 +106,7 @@ class Store:
         item = self._kinds[Kind.HOST].get(origin)
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
-    def void(self, item: Item) -> bool:
+    def is_void(self, item: Item) -> bool:
         """Return whether an endpoint record is void.
 
         It is void if its sequence number is at or below its writer's floor, or if the writer is forgotten or
@@ -113,13 +115,13 @@ class Store:
         return item.kind == Kind.ENDPOINT and (
             item.seq <= self.floor(item.origin)
             or item.origin in self._kinds[Kind.FORGOTTEN]
-            or item.origin in self.shut_out
+            or item.origin in self.excluded_hosts
         )
 
-    def newer(self, item: Item) -> bool:
+    def is_newer(self, item: Item) -> bool:
         """Return whether ``merge`` would accept this record."""
         mine = self._kinds[item.kind].get(item.id)
-        return (mine is None or item.version > mine.version) and not self.void(item)
+        return (mine is None or item.version > mine.version) and not self.is_void(item)
 
     def merge(self, item: Item) -> list[Change]:
         """Store a record if it is newer than the stored version and not void. Return the resulting changes.
@@ -127,7 +129,7 @@ class Store:
         The list is empty if the record is refused. Otherwise the record's Change comes first, followed by the
         removals of any endpoint records that the new record has made void.
         """
-        if not self.newer(item):
+        if not self.is_newer(item):
             return []
         key, kind = item.key, self._kinds[item.kind]
         before = kind.get(item.id)
@@ -141,16 +143,16 @@ class Store:
             self._by_origin.setdefault(item.origin, {})[item.id] = None
             self._highest[item.origin] = max(item.seq, self._highest.get(item.origin, 0))
         elif item.kind == Kind.LOCAL_ENDPOINT and item.dead:
-            self._ended[item.id] = None
+            self._local_tombstones[item.id] = None
         elif item.kind == Kind.LOCAL_ENDPOINT:
-            self._ended.pop(item.id, None)
+            self._local_tombstones.pop(item.id, None)
         elif item.kind in (Kind.HOST, Kind.FORGOTTEN):
-            changes += self._sink(item.id)
+            changes += self._drop_void_endpoints(item.id)
         if before is not None and item.kind in RESTORABLE:
-            self._remember(before)
+            self._add_to_history(before)
         return changes
 
-    def _remember(self, item: Item) -> None:
+    def _add_to_history(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
         # If a record has too many earlier versions, drop the oldest version by the host that wrote the most
         # of them. So one host cannot push out the versions that other hosts wrote.
@@ -181,27 +183,27 @@ class Store:
         self.digests.put(item.key, restored.version)
         return Change(item.key, restored, item)
 
-    def shut(self, origin: HostId) -> list[Change]:
-        """Drop a host's endpoint records, and refuse new ones until the host is removed from ``shut_out``."""
-        self.shut_out.add(origin)
-        return self._sink(origin)
+    def exclude_host(self, origin: HostId) -> list[Change]:
+        """Drop a host's endpoint records, and refuse new ones while the host is in ``excluded_hosts``."""
+        self.excluded_hosts.add(origin)
+        return self._drop_void_endpoints(origin)
 
     def drop(self, key: Key) -> Item | None:
         """Delete a local record (ATTACHMENT) outright. Gossiped records need a tombstone instead."""
         if key.kind < FIRST_LOCAL_KIND:
             raise ValueError("only local items can be dropped")
         if key.kind == Kind.LOCAL_ENDPOINT:
-            self._ended.pop(key.id, None)
+            self._local_tombstones.pop(key.id, None)
         return self._kinds[key.kind].pop(key.id, None)
 
-    def ended_locals(self) -> Set[bytes]:
+    def local_tombstones(self) -> Set[bytes]:
         """Return the ids of the tombstones of endpoints on host-local networks. Do not modify the result."""
-        return self._ended.keys()
+        return self._local_tombstones.keys()
 
-    def _sink(self, origin: HostId) -> list[Change]:
+    def _drop_void_endpoints(self, origin: HostId) -> list[Change]:
         """Drop the endpoint records written by the host ``origin`` that have become void."""
         endpoints = self._kinds[Kind.ENDPOINT]
-        gone = [endpoints[i] for i in self._by_origin.get(origin, ()) if self.void(endpoints[i])]
+        gone = [endpoints[i] for i in self._by_origin.get(origin, ()) if self.is_void(endpoints[i])]
         for item in gone:
             del endpoints[item.id]
             self._by_origin[origin].pop(item.id, None)
@@ -228,7 +230,7 @@ class Store:
         highest = self.own_sequence(me)
         floor = min((item.seq for item in stay), default=highest + 1) - 1
         if sum(seq <= floor for seq in dead) > enough:
-            return self._raised(me, floor)
+            return self._with_floor(me, floor)
         if len(dead) <= enough:
             return []
         last = max(dead)
@@ -238,7 +240,7 @@ class Store:
             for number, item in enumerate(low, start=1)
         ]
 
-    def _raised(self, me: HostId, floor: int) -> list[Item]:
+    def _with_floor(self, me: HostId, floor: int) -> list[Item]:
         host = self._kinds[Kind.HOST].get(me)
         if host is None or not isinstance(host.body, HostFacts):
             return []

@@ -39,12 +39,12 @@ class BootCopy:
 
     def __init__(self, run_dir: Path, me: HostId) -> None:
         self.me = me
-        self._all = run_dir / "state"
-        self.folder = self._all / me.hex()
+        self._root = run_dir / "state"
+        self.folder = self._root / me.hex()
         self._fd = -1
 
     @classmethod
-    def left_in(cls, run_dir: Path) -> "BootCopy | None":
+    def find_in(cls, run_dir: Path) -> "BootCopy | None":
         """Return the copy of the state that an earlier daemon left in ``run_dir``, or None."""
         with contextlib.suppress(OSError, ValueError):
             (folder,) = (run_dir / "state").iterdir()
@@ -67,7 +67,7 @@ class BootCopy:
         """
         with contextlib.suppress(OSError, ValueError):
             if (self.folder / "journal").exists():
-                return _whole(self.folder)
+                return _read_intact(self.folder)
         return None
 
     def nearly_equals(self, state_dir: Path) -> bool:
@@ -80,46 +80,48 @@ class BootCopy:
             return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)
         return False
 
-    def is_of(self, state_dir: Path) -> bool:
+    def is_copy_of(self, state_dir: Path) -> bool:
         """Return whether ``state_dir`` has all the records that the copy in run_dir has.
 
         Return False if the copy has no records.
         """
         with contextlib.suppress(OSError, ValueError):
-            return self._leads_to(state_dir) and bool(_whole(self.folder))
+            return self._is_prefix_of(state_dir) and bool(_read_intact(self.folder))
         return False
 
-    def missed_by(self, state_dir: Path) -> str:
+    def describe_loss(self, state_dir: Path) -> str:
         """If ``state_dir`` has lost data that the copy in run_dir still has, describe the loss. Otherwise "".
 
         Raises LaterFormatError.
         """
-        if self._leads_to(state_dir) or (kept := self.entries()) is None:
+        if self._is_prefix_of(state_dir) or (kept := self.entries()) is None:
             return ""
         if not any((state_dir / name).exists() for name in FILES):
             return "it is missing"
         try:
-            held = _whole(state_dir)
+            held = _read_intact(state_dir)
         except LaterFormatError:
             if not self.nearly_equals(state_dir):
                 raise
             return "it is damaged (a wrong format number)"
         except ValueError as error:
             return f"it is damaged ({error})"
-        current = self._last_start(held) > self._last_start(kept) or _contents(held) == _contents(kept)
+        current = self._last_incarnation(held) > self._last_incarnation(kept) or _contents(held) == _contents(
+            kept
+        )
         return "" if current else "it is older than the last state written"
 
     def begin(self, state_dir: Path) -> None:
         """Update the copy in run_dir from ``state_dir``, and open the copied journal for appending."""
-        with self._or_none():
-            if not self._leads_to(state_dir):
-                shutil.rmtree(self._all, ignore_errors=True)  # also removes the copy of an earlier identity
+        with self._disable_on_error():
+            if not self._is_prefix_of(state_dir):
+                shutil.rmtree(self._root, ignore_errors=True)  # also removes the copy of an earlier identity
                 self.folder.mkdir(mode=0o700, parents=True)
-                self._take("snapshot", state_dir)
+                self._copy_file("snapshot", state_dir)
             for name in ("identity", "keyring", "journal"):
-                self._take(name, state_dir)
+                self._copy_file(name, state_dir)
 
-    def keep_ring(self, text: str) -> None:
+    def save_keyring(self, text: str) -> None:
         """Save a new keyring in the copy in run_dir. If that fails, delete the outdated keyring there.
 
         This method may run concurrently with the other methods.
@@ -133,16 +135,16 @@ class BootCopy:
     def append(self, record: bytes) -> None:
         """Append a record to the copied journal. The record must already be in the journal on disk."""
         if self._fd >= 0:
-            with self._or_none():
+            with self._disable_on_error():
                 if os.write(self._fd, record) != len(record):
                     raise OSError("no room for a record")
 
     def compacted(self, state_dir: Path) -> None:
         """Copy the snapshot and the journal from ``state_dir`` again, after a compaction."""
         if self._fd >= 0:
-            with self._or_none():
+            with self._disable_on_error():
                 for name in FILES:
-                    self._take(name, state_dir)
+                    self._copy_file(name, state_dir)
 
     def close(self) -> None:
         """Close the journal file, leaving the copy in place."""
@@ -150,7 +152,7 @@ class BootCopy:
             os.close(self._fd)
             self._fd = -1
 
-    def _take(self, name: str, state_dir: Path) -> None:
+    def _copy_file(self, name: str, state_dir: Path) -> None:
         """Copy one file atomically. If it is the journal, also open it for appending."""
         source, target = state_dir / name, self.folder / name
         if not source.exists():
@@ -164,15 +166,15 @@ class BootCopy:
             self.close()
             self._fd = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
 
-    def _leads_to(self, state_dir: Path) -> bool:
+    def _is_prefix_of(self, state_dir: Path) -> bool:
         """Return whether ``state_dir`` equals the copy, apart from records appended to its journal.
 
         This is true at nearly every start, and can be checked without decoding any record.
         """
-        same_snapshot = _begins(state_dir / "snapshot", self.folder / "snapshot", whole=True)
-        return same_snapshot and _begins(state_dir / "journal", self.folder / "journal")
+        same_snapshot = _starts_with(state_dir / "snapshot", self.folder / "snapshot", whole=True)
+        return same_snapshot and _starts_with(state_dir / "journal", self.folder / "journal")
 
-    def _last_start(self, entries: Iterable[Entry]) -> int:
+    def _last_incarnation(self, entries: Iterable[Entry]) -> int:
         """Return the highest incarnation of this host in ``entries``, or -1 if there is none.
 
         Each start of the daemon raises the incarnation, so a higher one means a later start.
@@ -181,14 +183,14 @@ class BootCopy:
         return max((item.version.incarnation for item in own), default=-1)
 
     @contextlib.contextmanager
-    def _or_none(self) -> Iterator[None]:
+    def _disable_on_error(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
             what = "no second copy of the state is kept until the next start"
             log.warning(what, folder=str(self.folder), error=str(error))
             self.close()
-            shutil.rmtree(self._all, ignore_errors=True)
+            shutil.rmtree(self._root, ignore_errors=True)
 
 
 def nearly_equal(one: bytes, other: bytes) -> bool:
@@ -196,7 +198,7 @@ def nearly_equal(one: bytes, other: bytes) -> bool:
     return one == other or (len(one) == len(other) and sum(map(operator.ne, one, other)) == 1)
 
 
-def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:
+def _starts_with(file: Path, beginning: Path, *, whole: bool = False) -> bool:
     """Return whether ``file`` starts with the contents of ``beginning``.
 
     If ``whole`` is true, the files must be equal, and two missing files count as equal.
@@ -212,7 +214,7 @@ def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:
     return True
 
 
-def _whole(folder: Path) -> list[Entry]:
+def _read_intact(folder: Path) -> list[Entry]:
     """Read the snapshot and the journal. Raises ValueError if either is damaged, or LaterFormatError."""
     journal = read_journal(folder / "journal")
     if journal.damaged:

@@ -33,7 +33,7 @@ HINTS: dict[int, str] = {
 
 
 @contextlib.contextmanager
-def refusals(path: Path) -> Iterator[None]:
+def as_state_errors(path: Path) -> Iterator[None]:
     """Convert an OSError into a StateError with the file name, the system's message and a hint.
 
     ``path`` is reported if the OSError names no file.
@@ -47,14 +47,14 @@ def refusals(path: Path) -> Iterator[None]:
 
 def read(path: Path) -> bytes | None:
     """Return a file's contents, or None if it does not exist. Raises StateError."""
-    with refusals(path):
+    with as_state_errors(path):
         try:
             return path.read_bytes()
         except FileNotFoundError:
             return None
 
 
-def read_operators(path: Path) -> str:
+def read_config_text(path: Path) -> str:
     """Return the text of a file that the operator edits, in any Unicode encoding. Raises ConfigError."""
     try:
         with path.open("rb") as file:
@@ -76,13 +76,13 @@ def read_operators(path: Path) -> str:
 def write(path: Path, text: str) -> None:
     """Atomically replace the file at ``path`` with ``text``, using mode 0600. Raises StateError."""
     temporary = path.with_name(f"{path.name}.tmp")
-    with refusals(path):
+    with as_state_errors(path):
         os.close(write_new(temporary, text.encode()))
         temporary.replace(path)
         sync_dir(path.parent)
 
 
-def put_back(path: Path, kept: bytes) -> None:
+def restore_text(path: Path, kept: bytes) -> None:
     """Overwrite a text file with the contents ``kept``, saving the old file as *.replaced.
 
     Raises StateError.

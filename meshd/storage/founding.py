@@ -45,7 +45,7 @@ def read(keyring: Path) -> Founding:
     if not path.exists():
         return Founding()
     try:
-        return msgspec.convert(toml.read(files.read_operators(path), str(path)), Founding)
+        return msgspec.convert(toml.read(files.read_config_text(path), str(path)), Founding)
     except msgspec.ValidationError as error:
         hint = "restore it from a backup, or copy it from another host of this cluster"
         raise ConfigError(f"{path}: {error}; nothing was started", hint) from None

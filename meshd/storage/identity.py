@@ -54,7 +54,7 @@ def lock(state_dir: Path) -> int:
 
     Raises StateError if state_dir is not writable or another daemon has locked it.
     """
-    with files.refusals(state_dir):
+    with files.as_state_errors(state_dir):
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(state_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -102,11 +102,11 @@ def load(
 
 def is_empty(state_dir: Path) -> bool:
     """Return whether state_dir has neither an identity nor any state. Raises StateError."""
-    with files.refusals(state_dir):
+    with files.as_state_errors(state_dir):
         return not any((state_dir / name).exists() for name in ("identity", *_STATE))
 
 
-def kept_in(copy: BootCopy) -> Identity | None:
+def from_boot_copy(copy: BootCopy) -> Identity | None:
     """Return the identity from the copy in run_dir, or None if it is missing or unreadable."""
     with contextlib.suppress(StateError):
         return _parse(copy.folder, copy.read("identity"))[0]
@@ -122,7 +122,7 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
     text = files.read(path)
     if not kept or text == kept or (text is not None and not _is_damaged(path, text, copy)):
         return ""
-    files.put_back(path, kept)
+    files.restore_text(path, kept)
     return f"its identity is {'missing' if text is None else 'damaged'}"
 
 
@@ -140,12 +140,12 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
-    # An empty machine-id hash is not damage. ``disown`` empties the hash on purpose, so that the next start
-    # creates a new identity.
-    return bool(machine) and copy.is_of(path.parent)
+    # An empty machine-id hash is not damage. ``mark_as_cloned`` empties the hash on purpose, so that the next
+    # start creates a new identity.
+    return bool(machine) and copy.is_copy_of(path.parent)
 
 
-def disown(state_dir: Path) -> None:
+def mark_as_cloned(state_dir: Path) -> None:
     """Erase the machine-id hash in the identity file, so that the next start creates a new identity.
 
     That start treats the existing state as cloned from another machine, and moves it aside. Raises
@@ -190,7 +190,7 @@ def _set_aside(state_dir: Path) -> None:
     number = 1
     while (aside := state_dir / f"cloned-{number}").exists():
         number += 1
-    with files.refusals(aside):
+    with files.as_state_errors(aside):
         aside.mkdir(mode=0o700)
         for name in (*_STATE, "identity"):
             if (state_dir / name).exists():

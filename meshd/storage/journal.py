@@ -69,8 +69,8 @@ class Journal:
         entries = self._load_snapshot()
         found = self._load_journal(self._path)
         if found.damaged:
-            self._put(self._path, found.mended)
-        self._open(len(found.mended) or found.good)
+            self._put(self._path, found.repaired)
+        self._open(len(found.repaired) or found.valid_bytes)
         if self._copy is not None:
             self._copy.begin(self.directory)
         return entries + found.entries
@@ -81,9 +81,9 @@ class Journal:
             return
         self.had_copy = (self._copy.folder / "journal").exists()
         try:
-            self.restored = self._copy.missed_by(self.directory)
+            self.restored = self._copy.describe_loss(self.directory)
         except LaterFormatError as error:
-            raise _refused(self._path, error) from None
+            raise _state_error(self._path, error) from None
         if self.restored:
             for path in (self._snapshot, self._path):
                 kept = self._copy.folder / path.name
@@ -98,7 +98,7 @@ class Journal:
     def _put(self, path: Path, data: bytes) -> None:
         """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""
         os.close(write_new(path.with_suffix(".tmp"), data))
-        _keep_as(path, REPLACED)
+        _link_as(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
         sync_dir(self.directory)
 
@@ -111,24 +111,24 @@ class Journal:
             return read_snapshot(self._snapshot)
         except ValueError as error:
             if isinstance(error, LaterFormatError) or not since.exists():
-                raise _refused(self._snapshot, error) from None
+                raise _state_error(self._snapshot, error) from None
             self.notes.append(
                 f"{self._snapshot}: {error}; used {previous.name} and the later journals instead"
             )
         try:
             entries = read_snapshot(previous)
         except ValueError as error:
-            raise _refused(previous, error) from None
+            raise _state_error(previous, error) from None
         return entries + self._load_journal(since).entries
 
     def _load_journal(self, path: Path) -> JournalRead:
         try:
             found = read_journal(path)
         except ValueError as error:
-            raise _refused(path, error) from None
-        if found.cut:
+            raise _state_error(path, error) from None
+        if found.torn_bytes:
             self.notes.append(
-                f"{path}: the last {found.cut} bytes were cut short by a crash and have been dropped"
+                f"{path}: the last {found.torn_bytes} bytes were cut short by a crash and have been dropped"
             )
         if found.damaged:
             self.lost = f"{path}: {found.damaged}; all other records were read"
@@ -154,7 +154,7 @@ class Journal:
         """
         record = pack_record(pack_entries(entries))
         self._sync_rename()
-        self._cut_off()
+        self._truncate_failed_write()
         try:
             written = 0
             while written < len(record):
@@ -162,13 +162,13 @@ class Journal:
             os.fdatasync(self._fd)
         except OSError:
             with contextlib.suppress(OSError):
-                self._cut_off()
+                self._truncate_failed_write()
             raise
         self.size += len(record)
         if self._copy is not None:
             self._copy.append(record)
 
-    def _cut_off(self) -> None:
+    def _truncate_failed_write(self) -> None:
         """Truncate any bytes that a failed write left after the last record. Raises OSError."""
         if os.lseek(self._fd, 0, os.SEEK_END) != self.size:
             os.ftruncate(self._fd, self.size)
@@ -184,10 +184,10 @@ class Journal:
         os.close(write_new(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
         fd = write_new(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
         try:
-            _keep_as(self._snapshot, ".prev")
+            _link_as(self._snapshot, ".prev")
             self._snapshot.with_suffix(".tmp").replace(self._snapshot)
             sync_dir(self.directory)
-            _keep_as(self._path, ".prev")
+            _link_as(self._path, ".prev")
             self._path.with_suffix(".tmp").replace(self._path)
         except BaseException:
             os.close(fd)
@@ -208,19 +208,19 @@ class Journal:
             sync_dir(self.directory)
             self._renamed = False
 
-    def keep_reserve(self) -> None:
+    def reserve_space(self) -> None:
         """Reserve disk space for recording deletions. Raises OSError if the disk is full or unwritable."""
         fd = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.posix_fallocate(fd, 0, RESERVE_BYTES)
             os.fsync(fd)
         except OSError:
-            self.spend_reserve()
+            self.release_reserve()
             raise
         finally:
             os.close(fd)
 
-    def spend_reserve(self) -> None:
+    def release_reserve(self) -> None:
         """Free the reserved space, so that the next write can use it."""
         self._reserve.unlink(missing_ok=True)
 
@@ -233,7 +233,7 @@ class Journal:
             self._copy.close()
 
 
-def _keep_as(path: Path, suffix: str) -> None:
+def _link_as(path: Path, suffix: str) -> None:
     """Hard-link a file under another suffix, replacing any existing file of that name."""
     if path.exists():
         second = path.with_suffix(".link")
@@ -242,7 +242,7 @@ def _keep_as(path: Path, suffix: str) -> None:
         second.replace(path.with_suffix(suffix))
 
 
-def _refused(path: Path, error: ValueError) -> StateError:
+def _state_error(path: Path, error: ValueError) -> StateError:
     later = "run the version of meshd that wrote it, or a later one"
     damaged = (
         "restore the file from a backup, or move it aside: the host then recovers what its peers know. "

@@ -51,10 +51,10 @@ class JournalRead(NamedTuple):
     entries: list[Entry]
     # The journal's size in bytes. If a crash interrupted the write of the last record, that record is not
     # counted.
-    good: int = 0
-    cut: int = 0  # the bytes at the journal's end that belong to a write interrupted by a crash, or 0
+    valid_bytes: int = 0
+    torn_bytes: int = 0  # the bytes at the journal's end that belong to a write interrupted by a crash, or 0
     damaged: str = ""  # a message that says where damaged records were skipped, or "" if there were none
-    mended: bytes = b""  # the journal's contents without the damaged records, or b"" if none is damaged
+    repaired: bytes = b""  # the journal's contents without the damaged records, or b"" if none is damaged
 
 
 def pack_entries(entries: Iterable[Entry]) -> bytes:

@@ -34,7 +34,7 @@ def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> Restor
         return Restored()
     for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
         if kept := copy.read(name):
-            files.put_back(state_dir / name, kept)
+            files.restore_text(state_dir / name, kept)
     return Restored("it was empty", was_empty=True)
 
 
@@ -58,10 +58,10 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
     The cluster is the same if the file yields the same cluster secret, or if the file's primary key is in the
     copy's keyring. Raises ConfigError.
     """
-    who, live = identity.kept_in(copy), _ring(copy.read("keyring"))
+    who, live = identity.from_boot_copy(copy), _ring(copy.read("keyring"))
     if who is None:
         return False
-    key = keys.parse_keyring(files.read_operators(seed), str(seed)).primary
+    key = keys.parse_keyring(files.read_config_text(seed), str(seed)).primary
     return founding.read(seed).cluster_secret(key) == who.secret or (live is not None and key in live.keys)
 
 
@@ -79,8 +79,8 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
         return ""
     try:
-        with files.refusals(state_dir):
-            behind = copy.missed_by(state_dir)
+        with files.as_state_errors(state_dir):
+            behind = copy.describe_loss(state_dir)
     except LaterFormatError:
         return ""
     if text is None:
@@ -91,7 +91,7 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
         wrong = "older than the last one written" if behind else ""
     if not wrong:
         return ""
-    files.put_back(path, kept)
+    files.restore_text(path, kept)
     return f"its keyring is {wrong}"
 
 

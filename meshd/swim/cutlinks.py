@@ -19,7 +19,7 @@ PINGS_IN_DOUBT = 2  # pings per period until then, so that packet loss does not 
 MEMBERS_PER_PERIOD = 8  # limit on the members that are pinged in one period; the others wait for their turn
 
 
-class _Doubt(msgspec.Struct):
+class _SuspectedCut(msgspec.Struct):
     nonce: int
     periods: int = 0  # the number of periods in which the member was pinged
 
@@ -29,36 +29,36 @@ class CutLinks:
 
     def __init__(self, roster: Roster, out: Outbox) -> None:
         self._roster = roster
-        self._out = out
-        self._doubts: dict[HostId, _Doubt] = {}  # least recently pinged first
+        self._outbox = out
+        self._suspected: dict[HostId, _SuspectedCut] = {}  # least recently pinged first
 
-    def doubt(self, host: HostId, nonce: int) -> None:
+    def suspect_cut(self, host: HostId, nonce: int) -> None:
         """Note that only a helper got an answer to the probe with this nonce."""
-        self._doubts.setdefault(host, _Doubt(nonce))
+        self._suspected.setdefault(host, _SuspectedCut(nonce))
 
-    def awaits(self, host: HostId, nonce: int) -> bool:
+    def expects_ack(self, host: HostId, nonce: int) -> bool:
         """Return whether an ack with this nonce answers one of the pings from ``pings``."""
-        return host in self._doubts and self._doubts[host].nonce == nonce
+        return host in self._suspected and self._suspected[host].nonce == nonce
 
     def clear(self, member: Member) -> None:
         """Stop doubting the link to a member that has answered directly, failed or left."""
-        self._doubts.pop(member.id, None)
-        self._set(member, cut=False)
+        self._suspected.pop(member.id, None)
+        self._set_cut(member, cut=False)
 
     def pings(self, now: float) -> list[tuple[HostId, int]]:
         """Start a period, and return the (target, nonce) pairs of the pings to send in it."""
         pings = []
-        for host in [*itertools.islice(self._doubts, MEMBERS_PER_PERIOD)]:
-            member, doubt = self._roster.members.get(host), self._doubts.pop(host)
+        for host in [*itertools.islice(self._suspected, MEMBERS_PER_PERIOD)]:
+            member, doubt = self._roster.members.get(host), self._suspected.pop(host)
             if member is None or (member.restarting(now) and not member.cut_off):
                 continue
-            self._doubts[host] = doubt
-            self._set(member, cut=doubt.periods >= CUT_AFTER_PERIODS)
+            self._suspected[host] = doubt
+            self._set_cut(member, cut=doubt.periods >= CUT_AFTER_PERIODS)
             doubt.periods += 1
             pings += [(host, doubt.nonce)] * (1 if member.cut_off else PINGS_IN_DOUBT)
         return pings
 
-    def _set(self, member: Member, *, cut: bool) -> None:
+    def _set_cut(self, member: Member, *, cut: bool) -> None:
         if member.cut_off != cut:
             member.cut_off = cut
-            self._out.events.append(LinkCut(member.id, cut))
+            self._outbox.events.append(LinkCut(member.id, cut))

@@ -25,7 +25,7 @@ class Health:
         """The factor (1..HEALTH_MAX + 1) by which poor health stretches probe periods and timeouts."""
         return self.score + 1
 
-    def note(self, delta: int) -> None:
+    def adjust(self, delta: int) -> None:
         """Add ``delta`` to the score, clamped to its range."""
         self.score = max(0, min(HEALTH_MAX, self.score + delta))
 

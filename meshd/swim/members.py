@@ -96,7 +96,7 @@ class Member(msgspec.Struct, eq=False):
         return Item(kind=Kind.MEMBER, id=self.id, version=version, body=self.facts)
 
 
-def obeyed(item: Item) -> bool:
+def is_valid_claim(item: Item) -> bool:
     """Return whether a MEMBER record is valid.
 
     Never store an invalid record, because the host that it describes could not refute it.
@@ -133,7 +133,7 @@ class Roster:
         member = self.members.get(item.id)
         if member is None:
             member = self.members[item.id] = Member(item.id, version, facts)
-            self._derive(member, None)
+            self._update_derived_sets(member, None)
             return member, None, None
         if version <= member.version:
             return None
@@ -142,7 +142,7 @@ class Roster:
         if suspicion and (claim is not State.ALIVE or version.incarnation > suspicion.incarnation):
             member.suspicion = None
         member.version, member.facts = version, facts
-        self._derive(member, before)
+        self._update_derived_sets(member, before)
         return member, before, old_facts
 
     def view(self, host: HostId) -> View:
@@ -150,11 +150,11 @@ class Roster:
         member = self.members.get(host)
         return View(0, 0) if member is None else View(member.incarnation, VIEW_CODE[member.state])
 
-    def peers(self) -> bool:
+    def has_peers(self) -> bool:
         """Return whether any other host is alive, suspect or failed, and so needs to be pinged."""
         return len(self.ring) > 1 or bool(self.failed)
 
-    def _derive(self, member: Member, before: State | None) -> None:
+    def _update_derived_sets(self, member: Member, before: State | None) -> None:
         after = member.state
         if after is State.LEFT:
             self.addresses.pop(member.id, None)
@@ -166,7 +166,7 @@ class Roster:
             (self.ring.add if after in PARTICIPATES else self.ring.remove)(member.id)
 
 
-def bearers(members: Iterable[Member], gone: Collection[HostId]) -> dict[str, HostId | None]:
+def hosts_by_name(members: Iterable[Member], gone: Collection[HostId]) -> dict[str, HostId | None]:
     """Return the host that each name refers to.
 
     If hosts share a name, a live host takes precedence over a failed one, and a failed one over one that has

@@ -8,7 +8,7 @@ from meshd.messages import Restarting, Suspect
 from meshd.model import HostId, Item, Kind, Rank, Version
 from meshd.swim import events
 from meshd.swim.health import Health
-from meshd.swim.members import PARTICIPATES, Member, Roster, State, obeyed
+from meshd.swim.members import PARTICIPATES, Member, Roster, State, is_valid_claim
 from meshd.swim.outbox import Outbox
 from meshd.swim.probe import Prober
 from meshd.swim.suspicion import Suspicion, Suspicions, wanted_confirmations
@@ -20,33 +20,33 @@ _NEWS: Mapping[State, type[events.MemberAlive | events.MemberFailed | events.Mem
 }
 
 
-class Others:
+class PeerStates:
     """Updates the state of the other members, and tracks the suspicions about them."""
 
     def __init__(self, roster: Roster, prober: Prober, health: Health, out: Outbox) -> None:
         self._roster = roster
         self._prober = prober
         self._health = health
-        self._out = out
+        self._outbox = out
         self._suspicions = Suspicions()
 
     def deadline(self) -> float:
         """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""
-        return self._suspicions.first(self._k()) if self._suspicions else math.inf
+        return self._suspicions.next_expiry(self._confirmations_needed()) if self._suspicions else math.inf
 
-    def push_back(self, by_s: float) -> None:
+    def extend_suspicions(self, by_s: float) -> None:
         """Extend all suspicions by the time for which this host was paused."""
-        self._suspicions.push_back(by_s)
+        self._suspicions.extend(by_s)
 
     def tick(self, now: float) -> None:
         """Declare the members whose suspicion has expired to be failed."""
-        while due := self._suspicions.due(now, self._k()):
+        while due := self._suspicions.due(now, self._confirmations_needed()):
             for host in due:
                 verdict = self._roster.members[host].item(Rank.FAILED)
-                self._out.items.append(verdict)
-                self.take(verdict, now)
+                self._outbox.items.append(verdict)
+                self.apply_record(verdict, now)
 
-    def take(self, item: Item, now: float, *, quiet: bool = False) -> None:
+    def apply_record(self, item: Item, now: float, *, quiet: bool = False) -> None:
         """Apply a MEMBER record about another host if it is newer, and emit events for the changes."""
         applied = self._roster.apply(item)
         if applied is None:
@@ -61,24 +61,24 @@ class Others:
             return
         was, facts, incarnation = before or "", member.facts, member.incarnation
         if member.state is not before and member.state is not State.SUSPECT:
-            self._out.events.append(_NEWS[member.state](member.id, facts, incarnation, was))
+            self._outbox.events.append(_NEWS[member.state](member.id, facts, incarnation, was))
         elif old is not None and member.state in PARTICIPATES and facts != old:
             restarted = facts.session != old.session
-            self._out.events.append(events.MemberChanged(member.id, facts, incarnation, restarted))
+            self._outbox.events.append(events.MemberChanged(member.id, facts, incarnation, restarted))
 
-    def suspected(self, sender: HostId, claim: Suspect, now: float) -> None:
+    def handle_suspicion(self, sender: HostId, claim: Suspect, now: float) -> None:
         """Process a suspicion about another host, received from ``sender``."""
         version = Version(claim.incarnation, Rank.ALIVE, claim.facts.session)
         premise = Item(kind=Kind.MEMBER, id=claim.accused, version=version, body=claim.facts)
         held = self._roster.members.get(claim.accused)
-        if not obeyed(premise):
-            self._out.events.append(events.WildClaim(claim.accused, claim.incarnation))
+        if not is_valid_claim(premise):
+            self._outbox.events.append(events.WildClaim(claim.accused, claim.incarnation))
             return
         if held is None or claim.incarnation > held.incarnation:
             # This host missed the suspected host's "alive" record at this incarnation. Build that record from
             # the Suspect message.
-            self._out.items.append(premise)
-            self.take(premise, now)
+            self._outbox.items.append(premise)
+            self.apply_record(premise, now)
             held = self._roster.members[claim.accused]
         elif claim.incarnation < held.incarnation or held.state not in PARTICIPATES:
             return
@@ -94,18 +94,18 @@ class Others:
         if suspicion is None:
             suspicion = member.suspicion = Suspicion(member.incarnation, now, scale)
             self._suspicions.start(member.id, suspicion)
-            self._out.events.append(events.MemberSuspect(member.id, member.incarnation, accuser))
-        if not suspicion.accuse(accuser, self._k()):
+            self._outbox.events.append(events.MemberSuspect(member.id, member.incarnation, accuser))
+        if not suspicion.accuse(accuser, self._confirmations_needed()):
             return
-        self._suspicions.changed()
+        self._suspicions.invalidate_deadline()
         claim = Suspect(member.id, member.incarnation, accuser, member.facts)
-        self._out.flood.append((claim, source))
+        self._outbox.flood.append((claim, source))
         # Also notify the suspected host directly, so that it can refute the suspicion even if gossip does not
         # reach it.
         if accuser == self._roster.me:
-            self._out.sends.append((member.id, claim))
+            self._outbox.sends.append((member.id, claim))
 
-    def restarts(self, sender: HostId, message: Restarting, now: float) -> None:
+    def handle_restart(self, sender: HostId, message: Restarting, now: float) -> None:
         """Process a host's announcement that it is restarting and should not be suspected."""
         member = self._roster.members.get(message.host)
         if member is None or member.state not in PARTICIPATES or message.host == self._roster.me:
@@ -120,9 +120,9 @@ class Others:
             member.suspicion = None
             self._suspicions.stop(member.id)
             alive = events.MemberAlive(member.id, member.facts, member.incarnation, State.SUSPECT)
-            self._out.events.append(alive)
-        self._out.events.append(events.MemberRestarting(member.id, duration_s))
-        self._out.flood.append((message, sender))
+            self._outbox.events.append(alive)
+        self._outbox.events.append(events.MemberRestarting(member.id, duration_s))
+        self._outbox.flood.append((message, sender))
 
-    def _k(self) -> int:
+    def _confirmations_needed(self) -> int:
         return wanted_confirmations(len(self._roster.ring))

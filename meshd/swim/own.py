@@ -43,7 +43,7 @@ clone is heard every second or two.
 """
 
 
-class Answer(enum.Enum):
+class ClaimResult(enum.Enum):
     """The outcome of evaluating a claim: another host's report of this host's state and incarnation."""
 
     # The claim is ignored: it is older than this host's record, or refutations are rate-limited.
@@ -62,10 +62,12 @@ class OwnClaim:
     def __init__(self, me: HostId, facts: MemberFacts, incarnation: int) -> None:
         self._me = me
         self._facts = facts
-        self._past: set[SessionId] = set()
+        self._past_sessions: set[SessionId] = set()
         self._cloned = False
-        self._outbids = 0  # how many reports about this host had a higher incarnation than its current one
-        self._may_outbid_at = 0.0
+        self._refutations = (
+            0  # how many reports about this host had a higher incarnation than its current one
+        )
+        self._may_refute_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
         self.clone_heard_at = -math.inf
@@ -82,61 +84,61 @@ class OwnClaim:
         """Whether this host has left permanently."""
         return self.item.version.counter == Rank.LEFT
 
-    def remember(self, item: Item, now: float) -> None:
+    def restore_incarnation(self, item: Item, now: float) -> None:
         """Raise this host's incarnation above that of ``item``, the MEMBER record from its previous run.
 
         That run's session is remembered, so that its records are not mistaken for another process's.
         """
-        self._past.add(item.version.writer)
+        self._past_sessions.add(item.version.writer)
         if isinstance(item.body, MemberFacts):
             self._came_from(item.body, now)
         if self.incarnation <= item.version.incarnation < INCARNATION_MAX:
             self._raise_above(item.version.incarnation)
 
-    def heard(self, item: Item, now: float) -> Answer:
+    def evaluate_record(self, item: Item, now: float) -> ClaimResult:
         """Evaluate a MEMBER record about this host."""
         if self.left or item.version <= self.item.version:
-            return Answer.STALE
+            return ClaimResult.STALE
         if item.version.incarnation >= INCARNATION_MAX:
-            return Answer.WILD
+            return ClaimResult.WILD
         rank, session = item.version.counter, item.version.writer
         first = False
         if rank == Rank.ALIVE and now < self._newcomer_until:
             if self._leapt and item.version.incarnation - self.incarnation <= ANSWERS_WITHIN:
-                return Answer.YIELDED
+                return ClaimResult.YIELDED
             self._leapt = True
             above = item.version.incarnation
             self._raise_above(above + LEAP if above + LEAP < INCARNATION_MAX else above)
-            return Answer.OUTBID
+            return ClaimResult.OUTBID
         if rank == Rank.ALIVE:
-            if session in self._past:
+            if session in self._past_sessions:
                 # A record from an earlier session of this host may be a leftover. A second such record means
                 # that another process is running with this host's identity.
-                self._past.discard(session)
+                self._past_sessions.discard(session)
             else:
                 first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
                 self.clone_heard_at = now
-        if not self._outbid(item.version.incarnation, now, at_once=first):
-            return Answer.STALE
+        if not self._refute(item.version.incarnation, now, at_once=first):
+            return ClaimResult.STALE
         if rank != Rank.ALIVE:
-            return Answer.REFUTED
-        return Answer.CLONED if first else Answer.OUTBID
+            return ClaimResult.REFUTED
+        return ClaimResult.CLONED if first else ClaimResult.OUTBID
 
-    def accused_at(self, incarnation: int, now: float) -> Answer:
+    def accused_at(self, incarnation: int, now: float) -> ClaimResult:
         """Evaluate a report that this host is suspect, failed or left, and refute the report if necessary."""
         if self.left or incarnation < self.incarnation:
-            return Answer.STALE
+            return ClaimResult.STALE
         if incarnation >= INCARNATION_MAX:
-            return Answer.WILD
-        return Answer.REFUTED if self._outbid(incarnation, now) else Answer.STALE
+            return ClaimResult.WILD
+        return ClaimResult.REFUTED if self._refute(incarnation, now) else ClaimResult.STALE
 
-    def known_at(self, incarnation: int, now: float) -> Answer:
+    def known_at(self, incarnation: int, now: float) -> ClaimResult:
         """Evaluate a peer's view that this host is alive at ``incarnation``."""
         if self.left or incarnation <= self.incarnation:
-            return Answer.STALE
+            return ClaimResult.STALE
         if incarnation >= INCARNATION_MAX:
-            return Answer.WILD
-        return Answer.OUTBID if self._outbid(incarnation, now) else Answer.STALE
+            return ClaimResult.WILD
+        return ClaimResult.OUTBID if self._refute(incarnation, now) else ClaimResult.STALE
 
     def leave(self) -> None:
         """Leave permanently. No claims are refuted afterwards."""
@@ -155,10 +157,10 @@ class OwnClaim:
 
     def renew(self, session: SessionId, now: float) -> None:
         """Switch to a new session. The old one is remembered, so as not to mistake it for a clone's."""
-        self._past.add(self._facts.session)
+        self._past_sessions.add(self._facts.session)
         self.move(msgspec.structs.replace(self._facts, session=session), now)
 
-    def _outbid(self, incarnation: int, now: float, *, at_once: bool = False) -> bool:
+    def _refute(self, incarnation: int, now: float, *, at_once: bool = False) -> bool:
         """Raise the incarnation above ``incarnation``. Returns False if CLONE_REFUTE_S forbids that for now.
 
         A clone is recognised by the session in its MEMBER record, but pings and acks report only its
@@ -166,11 +168,11 @@ class OwnClaim:
         on arrival, and be ignored. So after CLONE_OUTBIDS raises, the rate limit applies even if no clone is
         known.
         """
-        self._outbids += incarnation > self.incarnation
-        if self._cloned or self._outbids >= CLONE_OUTBIDS:
-            if now < self._may_outbid_at and not at_once:
+        self._refutations += incarnation > self.incarnation
+        if self._cloned or self._refutations >= CLONE_OUTBIDS:
+            if now < self._may_refute_at and not at_once:
                 return False
-            self._may_outbid_at = now + CLONE_REFUTE_S
+            self._may_refute_at = now + CLONE_REFUTE_S
         self._raise_above(incarnation)
         return True
 

@@ -52,7 +52,7 @@ class Round(msgspec.Struct):
     acked: bool = False
     direct: bool = False
     excused: bool = False
-    streamed: bool = False
+    tried_tcp: bool = False
     late: bool = False  # whether one of this host's timers ran more than LATE_S late during the probe
     again_at: float = math.inf
     pings_left: int = DEGRADED_PINGS
@@ -65,7 +65,7 @@ class Prober:
         self._roster = roster
         self._health = health
         self._clock = clock
-        self._out = out
+        self._outbox = out
         self._rng = rng
         self._round: Round | None = None
         self._retry: tuple[HostId, int, float] | None = None
@@ -81,11 +81,11 @@ class Prober:
             return True
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
-            if awaited := self._cuts.awaits(sender, nonce):
+            if awaited := self._cuts.expects_ack(sender, nonce):
                 self.direct_ack(self._roster.members[sender], None, now)
             return awaited
         # Once the target has answered over TCP, several UDP pings share one nonce, so skip the RTT sample.
-        self.direct_ack(self._roster.members[sender], None if probe.streamed else probe.sent, now)
+        self.direct_ack(self._roster.members[sender], None if probe.tried_tcp else probe.sent, now)
         probe.direct, probe.again_at = True, math.inf
         self._succeed(probe)
         return True
@@ -98,7 +98,7 @@ class Prober:
         self._cuts.clear(member)
         if member.degraded:
             member.unanswered_since = None
-            self._out.events.append(MemberDegraded(member.id, degraded=False))
+            self._outbox.events.append(MemberDegraded(member.id, degraded=False))
 
     def indirect_ack(self, sender: HostId, nonce: int) -> None:
         """Process the report of a host that pinged the target on this host's behalf, and got an answer."""
@@ -120,7 +120,7 @@ class Prober:
         """
         probe = self._round
         if probe is not None and (probe.target, probe.nonce) == (target, nonce):
-            probe.streamed = True
+            probe.tried_tcp = True
             self._cuts.clear(self._roster.members[target])
             probe.again_at = math.inf if probe.direct else now
 
@@ -143,7 +143,7 @@ class Prober:
         probe = self._round
         if probe is not None and not probe.late and now - self.deadline() > LATE_S:
             probe.late = True
-            self._health.note(OVERLOADED)
+            self._health.adjust(OVERLOADED)
         if probe is not None and not probe.acked and now >= probe.escalate_at:
             self._escalate(probe, now)
         if probe is not None and now >= probe.again_at:
@@ -153,8 +153,8 @@ class Prober:
         if now >= self._clock.starts:
             if probe is not None:
                 self._round = None
-                failed = self._conclude(probe, now)
-            self._begin(now)
+                failed = self._end_round(probe, now)
+            self._start_round(now)
         return failed
 
     def take_pings(self) -> list[tuple[HostId, int]]:
@@ -163,7 +163,7 @@ class Prober:
 
     def wake(self, now: float) -> None:
         """Start probing if the membership now has a host to probe, or stop if it has none."""
-        if not self._roster.peers():
+        if not self._roster.has_peers():
             self._round = self._retry = None
             self._clock.stop()
         elif self._clock.starts == math.inf:
@@ -185,7 +185,7 @@ class Prober:
         """Return a random nonce, so that only the recipient of a ping can answer it."""
         return self._rng.randrange(1, 2**63)
 
-    def _begin(self, now: float) -> None:
+    def _start_round(self, now: float) -> None:
         scale = self._health.scale
         target = self._roster.ring.target(self._clock.number)
         self._clock.advance(scale, now)
@@ -211,16 +211,16 @@ class Prober:
             and not self._roster.members[host].restarting(now)
         ]
         probe.helpers = self._rng.sample(others, min(INDIRECT_PROBES, len(others)))
-        self._out.sends += [(helper, PingReq(probe.nonce, probe.target)) for helper in probe.helpers]
-        self._out.events.append(StreamProbe(probe.target, probe.nonce))
+        self._outbox.sends += [(helper, PingReq(probe.nonce, probe.target)) for helper in probe.helpers]
+        self._outbox.events.append(StreamProbe(probe.target, probe.nonce))
 
     def _succeed(self, probe: Round) -> None:
         if not probe.acked:
             probe.acked = True
             if not probe.late:
-                self._health.note(PROBE_OK)
+                self._health.adjust(PROBE_OK)
 
-    def _conclude(self, probe: Round, now: float) -> Round | None:
+    def _end_round(self, probe: Round, now: float) -> Round | None:
         target = self._roster.members[probe.target]
         if probe.direct or probe.excused or target.restarting(now):
             return None
@@ -228,16 +228,16 @@ class Prober:
             return None  # the target has a new incarnation, or has failed or left, since the probe began
         if probe.late and probe.scale < self._health.scale:
             return None  # the timeouts were too short for this host; at the longest, a probe always counts
-        if probe.streamed:
+        if probe.tried_tcp:
             if not target.degraded:
                 target.unanswered_since = now
-                self._out.events.append(MemberDegraded(target.id, degraded=True))
+                self._outbox.events.append(MemberDegraded(target.id, degraded=True))
             return None
         if probe.acked:
             if self._health.scale == 1:
-                self._cuts.doubt(target.id, probe.nonce)
+                self._cuts.suspect_cut(target.id, probe.nonce)
             return None
-        self._health.note(failed_probe(len(probe.helpers), len(probe.nacks)))
+        self._health.adjust(failed_probe(len(probe.helpers), len(probe.nacks)))
         return probe
 
     def _retry_failed(self, now: float) -> None:

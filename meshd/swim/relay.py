@@ -30,14 +30,14 @@ class Relays:
 
     def __init__(self) -> None:
         self._by_nonce: dict[int, Relay] = {}
-        self._first = math.inf
+        self._next_due = math.inf
 
     def add(self, nonce: int, accuser: HostId, asked_nonce: int, target: HostId, now: float) -> None:
         """Track a new indirect probe. If RELAYS_MAX probes are already tracked, the oldest is forgotten."""
         if len(self._by_nonce) >= RELAYS_MAX:
             del self._by_nonce[next(iter(self._by_nonce))]
         self._by_nonce[nonce] = Relay(accuser, asked_nonce, target, now, now + NACK_AFTER_S)
-        self._reckon()
+        self._update_deadline()
 
     def ack(self, sender: HostId, nonce: int) -> Relay | None:
         """Return the indirect probe that an ack completes, or None if the ack matches no such probe."""
@@ -45,7 +45,7 @@ class Relays:
         if relay is None or relay.target != sender:
             return None
         del self._by_nonce[nonce]
-        self._reckon()
+        self._update_deadline()
         return relay
 
     def tick(self, now: float) -> list[tuple[HostId, Message]]:
@@ -53,7 +53,7 @@ class Relays:
 
         A late ack is still relayed for one more probe period.
         """
-        if now < self._first:
+        if now < self._next_due:
             return []
         sends: list[tuple[HostId, Message]] = []
         for nonce, relay in list(self._by_nonce.items()):
@@ -64,17 +64,17 @@ class Relays:
             else:
                 sends.append((relay.accuser, Nack(relay.asked_nonce)))
                 relay.nacked, relay.due = True, now + PROBE_PERIOD_S
-        self._reckon()
+        self._update_deadline()
         return sends
 
     def clear(self) -> None:
         """Forget all indirect probes, because this host was paused and has missed their deadlines."""
         self._by_nonce.clear()
-        self._reckon()
+        self._update_deadline()
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` is due, inf if never."""
-        return self._first
+        return self._next_due
 
-    def _reckon(self) -> None:
-        self._first = min((relay.due for relay in self._by_nonce.values()), default=math.inf)
+    def _update_deadline(self) -> None:
+        self._next_due = min((relay.due for relay in self._by_nonce.values()), default=math.inf)

@@ -30,7 +30,7 @@ class ProbeRing:
     """The alive and suspect hosts, in an order that is the same on all hosts."""
 
     def __init__(self, me: HostId) -> None:
-        self._mine = (_hash(b"meshd probe", me), me)
+        self._own_position = (_hash(b"meshd probe", me), me)
         self._order: list[tuple[int, HostId]] = []
         self._ids: list[HostId] = []  # the hosts of ``_order``, which are read at every tick
 
@@ -58,7 +58,7 @@ class ProbeRing:
         size = len(self._order)
         if size < 2:
             return None
-        here = bisect_left(self._order, self._mine)
+        here = bisect_left(self._order, self._own_position)
         return self._order[(here + ring_offset(period, size)) % size][1]
 
 

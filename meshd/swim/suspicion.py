@@ -69,7 +69,7 @@ class Suspicions:
 
     def __init__(self) -> None:
         self._by_host: dict[HostId, Suspicion] = {}
-        self._first: tuple[int, float] | None = None
+        self._next_expiry: tuple[int, float] | None = None
 
     def __len__(self) -> int:
         return len(self._by_host)
@@ -77,32 +77,32 @@ class Suspicions:
     def start(self, host: HostId, suspicion: Suspicion) -> None:
         """Start a suspicion, replacing any older one about the same host."""
         self._by_host[host] = suspicion
-        self._first = None
+        self._next_expiry = None
 
     def stop(self, host: HostId) -> None:
         """Cancel the suspicion about a host, if there is one."""
         if self._by_host.pop(host, None) is not None:
-            self._first = None
+            self._next_expiry = None
 
-    def changed(self) -> None:
+    def invalidate_deadline(self) -> None:
         """Drop the cached deadline. Call this after adding an accuser, which shortens a suspicion."""
-        self._first = None
+        self._next_expiry = None
 
-    def push_back(self, by_s: float) -> None:
+    def extend(self, by_s: float) -> None:
         """Extend all suspicions by ``by_s``, during which this host could not receive refutations."""
         for suspicion in self._by_host.values():
             suspicion.since += by_s
-        self._first = None
+        self._next_expiry = None
 
-    def first(self, k: int) -> float:
+    def next_expiry(self, k: int) -> float:
         """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""
-        if self._first is None or self._first[0] != k:
+        if self._next_expiry is None or self._next_expiry[0] != k:
             deadlines = (suspicion.deadline(k) for suspicion in self._by_host.values())
-            self._first = (k, min(deadlines, default=math.inf))
-        return self._first[1]
+            self._next_expiry = (k, min(deadlines, default=math.inf))
+        return self._next_expiry[1]
 
     def due(self, now: float, k: int) -> list[HostId]:
         """Return the hosts whose suspicion has expired."""
-        if self.first(k) > now:
+        if self.next_expiry(k) > now:
             return []
         return [host for host, suspicion in self._by_host.items() if suspicion.deadline(k) <= now]

@@ -26,10 +26,17 @@ from meshd.messages import (
 )
 from meshd.model import U64, Item, MemberFacts
 from meshd.wire.errors import WireError
-from meshd.wire.items import WRITER_MAX_BYTES, body_fields, is_ip, item_fields, item_from, with_rest
+from meshd.wire.items import (
+    WRITER_MAX_BYTES,
+    body_fields,
+    collect_extra_fields,
+    is_ip,
+    item_fields,
+    item_from,
+)
 from meshd.wire.items import decode_item as decode_item
 from meshd.wire.items import encode_item as encode_item
-from meshd.wire.pack import array, convert, pack, plain, unpack
+from meshd.wire.pack import convert, pack, pack_array, to_plain, unpack
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
@@ -60,19 +67,19 @@ def encode_message(message: Message) -> bytes:
     if isinstance(message, BlockAnswer):
         grants = [item_fields(item) for item in message.grants]
         return pack([_TAGS[BlockAnswer], message.request, grants, message.refusal])
-    return pack(plain(message))
+    return pack(to_plain(message))
 
 
 def encode_news(items: Sequence[bytes]) -> bytes:
     """Encode a News message from encoded records. Raises ValueError above MAX_ITEMS_PER_MESSAGE records."""
     if len(items) > MAX_ITEMS_PER_MESSAGE:
         raise ValueError(f"{len(items)} items; at most {MAX_ITEMS_PER_MESSAGE} fit in a message")
-    return array([pack(_TAGS[News]), array(items)])
+    return pack_array([pack(_TAGS[News]), pack_array(items)])
 
 
 def join(parts: Sequence[bytes]) -> bytes:
     """Combine at most ARRAY_MAX encoded messages into one plaintext, for a datagram or a stream."""
-    return array(parts)
+    return pack_array(parts)
 
 
 def encode_probe(nonce: int, size: int) -> bytes:
@@ -109,7 +116,7 @@ def decode_messages(data: bytes) -> list[Message]:
             raise WireError("not-messages")
         shape = _SHAPES.get(each[0])
         if shape is not None:
-            messages.append(_DECODE.get(shape, _simple)(each, shape))
+            messages.append(_DECODE.get(shape, _decode_struct)(each, shape))
     if len(data) > _ROOMY_BYTES:
         _check_sizes(item for message in messages if isinstance(message, News) for item in message.items)
     return messages
@@ -124,7 +131,7 @@ def _check_sizes(items: Iterable[Item]) -> None:
         raise WireError("bad-item", "too large to be forwarded") from None
 
 
-def _simple(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_struct(raw: tuple[Any, ...], shape: type) -> Message:
     message: Message = convert(raw, shape, "bad-message")
     rule = _RULES.get(shape)
     if rule is not None and not rule(message):
@@ -132,26 +139,26 @@ def _simple(raw: tuple[Any, ...], shape: type) -> Message:
     return message
 
 
-def _news(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_news(raw: tuple[Any, ...], shape: type) -> Message:
     if len(raw) < 2:
         raise WireError("bad-message")
-    return News(_items(raw[1], MAX_ITEMS_PER_MESSAGE))
+    return News(_decode_items(raw[1], MAX_ITEMS_PER_MESSAGE))
 
 
-def _suspect(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_suspect(raw: tuple[Any, ...], shape: type) -> Message:
     if len(raw) < 5:
         raise WireError("bad-message")
-    return _simple((*raw[:4], with_rest(raw[4], MemberFacts)), shape)
+    return _decode_struct((*raw[:4], collect_extra_fields(raw[4], MemberFacts)), shape)
 
 
-def _block_answer(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_block_answer(raw: tuple[Any, ...], shape: type) -> Message:
     if len(raw) < 3:
         raise WireError("bad-message")
     answer: _Answer = convert((raw[1], *raw[3:]), _Answer, "bad-message")
-    return BlockAnswer(answer.request, _items(raw[2], MAX_GRANTS_PER_MESSAGE), answer.refusal)
+    return BlockAnswer(answer.request, _decode_items(raw[2], MAX_GRANTS_PER_MESSAGE), answer.refusal)
 
 
-def _items(raw: Any, most: int) -> tuple[Item, ...]:
+def _decode_items(raw: Any, most: int) -> tuple[Item, ...]:
     if type(raw) is not tuple or len(raw) > most:
         raise WireError("bad-message", "items")
     return tuple([item_from(each, local=False) for each in raw])
@@ -165,9 +172,9 @@ def _versions_fit(stamps: tuple[Stamp, ...]) -> bool:
 
 
 _DECODE: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
-    News: _news,
-    Suspect: _suspect,
-    BlockAnswer: _block_answer,
+    News: _decode_news,
+    Suspect: _decode_suspect,
+    BlockAnswer: _decode_block_answer,
 }
 """Decoders for the messages that contain records or record bodies. All others use _simple."""
 

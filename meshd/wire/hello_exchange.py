@@ -28,7 +28,7 @@ from meshd.wire.hello import (
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.opened import Greeted, Greeting, Opened, Who
 from meshd.wire.rate import TokenBucket
-from meshd.wire.replay import Window
+from meshd.wire.replay import ReplayWindow
 from meshd.wire.sessions import Sessions
 
 WHO_PER_S = 20.0  # rate limit, across all sources, on the replies (WHO) to datagrams from unknown sessions
@@ -61,12 +61,12 @@ class HelloExchange:
         self._tag = source[:TAG_SIZE]
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
-        self._questions: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
+        self._open_challenges: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
         # The counters of the datagrams that "unknown session" replies (WHO) have quoted, to reject a replayed
         # reply.
-        self._unread = Window()
-        self._whos = TokenBucket(WHO_PER_S)
-        self._hellos = TokenBucket(HELLO_PER_S)
+        self._unread = ReplayWindow()
+        self._who_limit = TokenBucket(WHO_PER_S)
+        self._hello_limit = TokenBucket(HELLO_PER_S)
         # Replies (HELLO_ACK, WHO) have a separate rate limit, so that a flood of handshake requests does not
         # block them.
         self._answers = TokenBucket(HELLO_PER_S)
@@ -75,9 +75,9 @@ class HelloExchange:
     def hello(self, key: RingKey, now: float) -> bytes:
         """Build a handshake request (HELLO) with a new challenge, which can be answered for CHALLENGE_S."""
         challenge = self._entropy(CHALLENGE_BYTES)
-        self._questions[challenge] = now
-        if len(self._questions) > CHALLENGES_OPEN:
-            self._questions.popitem(last=False)
+        self._open_challenges[challenge] = now
+        if len(self._open_challenges) > CHALLENGES_OPEN:
+            self._open_challenges.popitem(last=False)
         body = pack_hello(Hello(self._host, self._session, self._incarnation(), challenge))
         return self._seal(Type.HELLO, key, NOBODY, body)
 
@@ -86,7 +86,7 @@ class HelloExchange:
 
         Returns None if the reply would be longer than the datagram ``unread``, or exceed the rate WHO_PER_S.
         """
-        if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._whos.take(now):
+        if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._who_limit.take(now):
             return None
         return self._seal(Type.WHO, key, unread[SOURCE][:TAG_SIZE], unread[NONCE])
 
@@ -101,23 +101,23 @@ class HelloExchange:
         """
         match datagram[1]:
             case Type.HELLO:
-                key, body = self._decrypt(ring, datagram, NOBODY, self._hellos, now)
-                return self._hello_came(key, unpack_hello(body))
+                key, body = self._decrypt(ring, datagram, NOBODY, self._hello_limit, now)
+                return self._handle_hello(key, unpack_hello(body))
             case Type.HELLO_ACK:
                 _, body = self._decrypt(ring, datagram, self._tag, self._answers, now, self._binding)
-                return self._ack_came(unpack_ack(body), now)
+                return self._handle_ack(unpack_ack(body), now)
             case Type.WHO:
                 _, body = self._decrypt(ring, datagram, self._tag, self._answers, now)
-                return self._who_came(unpack_who(body), source, sealed)
+                return self._handle_who(unpack_who(body), source, sealed)
         raise WireError("type")
 
-    def _hello_came(self, key: RingKey, hello: Hello) -> Greeting:
+    def _handle_hello(self, key: RingKey, hello: Hello) -> Greeting:
         if hello.session == self._session:
             raise WireError("own-session")
         # A handshake request with this host's id comes from a daemon on a clone of this disk. That daemon
         # checks at start whether the original is running. Answer, so that it finds out.
         if hello.host == self._host:
-            raise WireError("own-id", answer=self._ack(key, hello, 0))
+            raise WireError("own-id", answer=self._build_ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
             raise WireError("expelled")
         if self._sessions.is_retired(source_tags(hello.session)):
@@ -127,31 +127,31 @@ class HelloExchange:
         # incarnation and retry. But its session is not accepted: otherwise a replayed HELLO, followed by a
         # delayed datagram, would replace the sender's current session.
         if hello.incarnation >= known:
-            self._sessions.consider(hello.host, hello.session)
-        return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))
+            self._sessions.add_candidate(hello.host, hello.session)
+        return Greeting(hello.host, hello.session, hello.incarnation, self._build_ack(key, hello, known))
 
-    def _ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
+    def _build_ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
         """Build the answer to a handshake request. ``known`` is the requester's recorded incarnation."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
         to, binding = source_tags(hello.session)[:TAG_SIZE], hello.host + hello.session
         return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)
 
-    def _ack_came(self, ack: HelloAck, now: float) -> Greeted:
-        asked_at = self._questions.pop(ack.challenge, None)
+    def _handle_ack(self, ack: HelloAck, now: float) -> Greeted:
+        asked_at = self._open_challenges.pop(ack.challenge, None)
         if asked_at is None or now - asked_at > CHALLENGE_S:
             raise WireError("not-asked")
         if ack.host != self._host:
             if ack.incarnation < self._known_incarnation(ack.host):
                 raise WireError("stale")
-            if not self._sessions.learn(ack.host, ack.session):
+            if not self._sessions.set_current(ack.host, ack.session):
                 raise WireError("retired-session")
         return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
 
-    def _who_came(self, nonce: bytes, source: Address, sealed: int) -> Who:
+    def _handle_who(self, nonce: bytes, source: Address, sealed: int) -> Who:
         counter = int.from_bytes(nonce[TAG_SIZE:], "big")
         if nonce[:TAG_SIZE] != self._session_tag or counter >= sealed:
             raise WireError("not-asked")
-        if not self._unread.fresh(counter):
+        if not self._unread.is_fresh(counter):
             raise WireError("replayed")
         self._unread.mark(counter)
         return Who(source)

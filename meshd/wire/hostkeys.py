@@ -38,12 +38,12 @@ def tunnel_secret(secret: bytes) -> bytes:
     return derive(secret, None, b"meshd/1 wireguard", ())
 
 
-def expulsion(cluster: bytes, host: HostId, number: int) -> bytes:
+def expulsion_text(cluster: bytes, host: HostId, number: int) -> bytes:
     """Return the text that the operator signs to expel ``host``, as the cluster's ``number``-th expulsion."""
     return b"meshd/1 expel" + cluster + host + number.to_bytes(8, "big")
 
 
-def signed(operator: bytes, signature: bytes, text: bytes) -> bool:
+def verify_signature(operator: bytes, signature: bytes, text: bytes) -> bool:
     """Return whether ``signature`` is a valid signature of ``text`` under the public key ``operator``."""
     try:
         Ed25519PublicKey.from_public_bytes(operator).verify(signature, text)

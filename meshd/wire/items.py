@@ -37,7 +37,7 @@ from meshd.model import (
     Version,
 )
 from meshd.wire.errors import WireError
-from meshd.wire.pack import convert, pack, plain, unpack
+from meshd.wire.pack import convert, pack, to_plain, unpack
 
 T = TypeVar("T")
 
@@ -83,12 +83,12 @@ _RULES: dict[type, Callable[[Any], bool]] = {
 
 def body_fields(body: Extensible) -> list[Any]:
     """Return a body as plain values, with a newer host's further fields at the end."""
-    fields: list[Any] = plain(body)
+    fields: list[Any] = to_plain(body)
     fields += fields.pop()  # flatten ``rest``, the last field, which holds a newer version's extra fields
     return fields
 
 
-def with_rest(raw: Any, shape: type) -> Any:
+def collect_extra_fields(raw: Any, shape: type) -> Any:
     """Collect an unpacked body's extra fields, which a newer version added, into its ``rest`` field."""
     known = _FIELDS[shape]
     return (*raw[:known], raw[known:]) if type(raw) is tuple and len(raw) > known else raw
@@ -137,10 +137,10 @@ def item_from(raw: Any, *, local: bool) -> Item:
     return Item(
         record.kind,
         record.id,
-        Version(record.incarnation, record.counter, _same(record.writer)),
+        Version(record.incarnation, record.counter, _intern(record.writer)),
         _body(record.kind, record.dead, raw[_RECORD_FIELDS]),
         record.dead,
-        _same(record.origin),
+        _intern(record.origin),
         record.seq,
     )
 
@@ -153,18 +153,18 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
         if kind == Kind.ATTACHMENT and raw is None:
             return None
         raise WireError("bad-item", "a tombstone, which this kind does not allow")
-    body: Body = convert(with_rest(raw, shape), shape, "bad-item")
+    body: Body = convert(collect_extra_fields(raw, shape), shape, "bad-item")
     rule = _RULES.get(shape)
     if rule is not None and not rule(body):
         raise WireError("bad-item", "an address has neither 4 nor 16 bytes")
     if isinstance(body, Endpoint):
         for field in ("network", "host", "ifname", "labels", "health", "passing", "declares"):
             if value := getattr(body, field):
-                msgspec.structs.force_setattr(body, field, _same(value))
+                msgspec.structs.force_setattr(body, field, _intern(value))
     return body
 
 
 @functools.lru_cache(SAME_KEPT)
-def _same(value: T) -> T:
+def _intern(value: T) -> T:
     """Intern a value, because 100,000 endpoints refer to the same few hosts and networks."""
     return value

@@ -47,7 +47,7 @@ class Answer(enum.IntEnum):
     FORGOTTEN_UNCONFIRMED = 9
 
 
-class Question(NamedTuple):
+class KeyRequest(NamedTuple):
     """A request for the ring key."""
 
     question: bytes  # random bytes that the answer echoes
@@ -68,8 +68,8 @@ class VersionedKey(NamedTuple):
     signature: bytes = b""
 
 
-def seal_question(
-    kind: Type, key_id: int, key: bytes, asker: HostId, question: Question, nonce: bytes
+def seal_request(
+    kind: Type, key_id: int, key: bytes, asker: HostId, question: KeyRequest, nonce: bytes
 ) -> bytes:
     """Build a request for the ring key. ``key_id`` identifies the join token, or is 0 if none is used."""
     text, version, public = question
@@ -77,17 +77,17 @@ def seal_question(
     return _seal(kind, key_id, key, asker, body, nonce)
 
 
-def asker_of(datagram: bytes) -> HostId:
+def requester_of(datagram: bytes) -> HostId:
     """Return the unverified id of the requester. Raises WireError if the request is too short."""
     if len(datagram) < HEADER_BYTES + ID_BYTES + _ANSWER.size + 16:
         raise WireError("short")
     return datagram[_CLEAR]
 
 
-def open_question(key: bytes, datagram: bytes) -> Question:
-    """Verify and decrypt a key request. Call ``asker_of`` first, to check its length. Raises WireError."""
+def open_request(key: bytes, datagram: bytes) -> KeyRequest:
+    """Verify and decrypt a request. Call ``requester_of`` first, to check the length. Raises WireError."""
     text, *version, public = _QUESTION.unpack_from(_open(key, datagram))
-    return Question(text, Version(*version), public)
+    return KeyRequest(text, Version(*version), public)
 
 
 def seal_answer(key: bytes, question: bytes, answer: Answer, given: VersionedKey, nonce: bytes) -> bytes:
@@ -97,7 +97,7 @@ def seal_answer(key: bytes, question: bytes, answer: Answer, given: VersionedKey
     return _seal(Type.KEY_GIVE, 0, key, question, body, nonce)
 
 
-def question_of(datagram: bytes) -> bytes:
+def request_id_of(datagram: bytes) -> bytes:
     """Return the random bytes that identify the request that this datagram answers."""
     return datagram[_CLEAR]
 

@@ -22,12 +22,12 @@ def pack(value: Any) -> bytes:
     return packed
 
 
-def plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
     """Convert msgspec structs to plain values that ``pack`` can encode. Bytes are left unchanged."""
     return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
-def array(parts: Sequence[bytes]) -> bytes:
+def pack_array(parts: Sequence[bytes]) -> bytes:
     """Build an array from encoded elements. Raises ValueError above ARRAY_MAX, which receivers reject."""
     if len(parts) > ARRAY_MAX:
         raise ValueError(f"{len(parts)} elements; at most {ARRAY_MAX} fit in an array")
@@ -44,7 +44,7 @@ def unpack(data: bytes) -> Any:
         value = msgpack.unpackb(
             data,
             use_list=False,
-            ext_hook=_no_ext,
+            ext_hook=_reject_extension,
             max_array_len=ARRAY_MAX,
             max_map_len=MAP_MAX,
             max_ext_len=0,
@@ -63,7 +63,7 @@ def convert(raw: Any, shape: Any, reason: str) -> Any:
         raise WireError(reason, str(error)) from None
 
 
-def _no_ext(code: int, data: bytes) -> Any:
+def _reject_extension(code: int, data: bytes) -> Any:
     raise ValueError("extension types are not used")
 
 

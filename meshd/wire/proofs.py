@@ -13,7 +13,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshd.model import Item
-from meshd.wire.hostkeys import signed
+from meshd.wire.hostkeys import verify_signature
 from meshd.wire.items import item_fields
 from meshd.wire.keys import derive
 from meshd.wire.pack import pack
@@ -50,12 +50,14 @@ def author(item: Item) -> Author | None:
     """
     proof: bytes = getattr(item.body, "proof", b"")
     signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]
-    if len(stamp) not in (0, STAMP_BYTES) or not signed(signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)):
+    if len(stamp) not in (0, STAMP_BYTES) or not verify_signature(
+        signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)
+    ):
         return None
     return Author(signer, stamp)
 
 
-def content(item: Item) -> bytes:
+def unsigned_content(item: Item) -> bytes:
     """Encode a record without its signature, in a form that is the same in all versions of meshd.
 
     Empty fields at the end of the body are omitted. Otherwise a later version, which fills in its new fields
@@ -69,7 +71,7 @@ def content(item: Item) -> bytes:
 
 
 def _text(item: Item, stamp: bytes) -> bytes:
-    return b"meshd/1 record" + bytes([len(stamp)]) + stamp + content(item)
+    return b"meshd/1 record" + bytes([len(stamp)]) + stamp + unsigned_content(item)
 
 
 def _with_proof(item: Item, proof: bytes) -> Item:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from meshd.config import ITEM_MAX_BYTES
 from meshd.model import ID_BYTES, KINDS, HostId, Item, Kind, Roll, Version
 from meshd.wire.pack import pack
-from meshd.wire.proofs import content
+from meshd.wire.proofs import unsigned_content
 
 MARK_BYTES = 12
 HOST_BYTES = ID_BYTES + 2 * MARK_BYTES
@@ -25,7 +25,7 @@ class Keys(NamedTuple):
     signer: bytes
 
 
-class Listed:
+class RollIndex:
     """A roll, unpacked for look-ups."""
 
     def __init__(self, roll: Roll) -> None:
@@ -48,10 +48,10 @@ class Listed:
 
     def has_record(self, item: Item) -> bool:
         """Return whether the roll lists this version of a record."""
-        return _mark(self._salt, content(item)) in self._records
+        return _mark(self._salt, unsigned_content(item)) in self._records
 
 
-def make(
+def build_roll(
     expelled: HostId, salt: bytes, after: Iterable[bytes], hosts: Mapping[HostId, Keys], records: list[Item]
 ) -> Roll | None:
     """Build an unsigned roll, or return None if it would not fit in a record.
@@ -67,7 +67,9 @@ def make(
     if room < sum(not item.dead for item in records):
         return None
     fitting = sorted(records, key=lambda item: (item.dead, not KINDS[item.kind].vital_tombstones))[:room]
-    return Roll(expelled, salt, replaced, entries, b"".join(_mark(salt, content(item)) for item in fitting))
+    return Roll(
+        expelled, salt, replaced, entries, b"".join(_mark(salt, unsigned_content(item)) for item in fitting)
+    )
 
 
 def roll_id(roll: Roll) -> bytes:

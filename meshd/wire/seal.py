@@ -60,7 +60,7 @@ class Sealer:
     ) -> None:
         self._host = host
         self._sessions = Sessions(host)
-        self._greeting = entropy, incarnation, known_incarnation
+        self._hello_arguments = entropy, incarnation, known_incarnation
         self._aeads: OrderedDict[tuple[bytes, Peer], AESGCM] = OrderedDict()
         self._keyring = keyring
         self.renew(session)
@@ -76,7 +76,7 @@ class Sealer:
         self._keyring = keyring
         self._aeads.clear()  # do not keep cached ciphers for ring keys that were dropped
         self._prefix = PREFIX.pack(VERSION, Type.DATA, keyring.primary.id)
-        self._own = AESGCM(data_key(keyring.primary, self.session, self._host))
+        self._send_cipher = AESGCM(data_key(keyring.primary, self.session, self._host))
 
     # --- sessions ---------------------------------------------------------------------------------------
     def renew(self, session: SessionId) -> None:
@@ -87,15 +87,15 @@ class Sealer:
         self.tag = self._source[:TAG_SIZE]
         self._binding = self._host + session
         self._counter = 0
-        self._greeter = HelloExchange(self._host, session, self._sessions, *self._greeting)
+        self._hello_exchange = HelloExchange(self._host, session, self._sessions, *self._hello_arguments)
         self.keyring = self._keyring
 
-    def learn(self, host: HostId, session: SessionId) -> bool:
+    def set_session(self, host: HostId, session: SessionId) -> bool:
         """Make ``session``, which comes from ``host``'s member record, the current session of that host.
 
         The previous session is never accepted again. Returns whether ``session`` is now current.
         """
-        return self._sessions.learn(host, session)
+        return self._sessions.set_current(host, session)
 
     def expel(self, host: HostId) -> None:
         """Permanently stop exchanging data and handshakes with ``host``."""
@@ -136,14 +136,14 @@ class Sealer:
             raise SessionExhausted
         self._counter = counter + 1
         header = self._prefix + peer.destination + self._source + counter.to_bytes(COUNTER_BYTES, "big")
-        return header + self._own.encrypt(header[NONCE], plaintext, header + peer.binding)
+        return header + self._send_cipher.encrypt(header[NONCE], plaintext, header + peer.binding)
 
     def hello(self, now: float) -> bytes:
         """Build a handshake request (HELLO). It names no receiver; the answer identifies the responding host.
 
         Each request can be answered once, within CHALLENGE_S, so build a new request for each address.
         """
-        return self._greeter.hello(self._keyring.primary, now)
+        return self._hello_exchange.hello(self._keyring.primary, now)
 
     # --- receiving --------------------------------------------------------------------------------------
     def open(self, datagram: bytes, source: Address, now: float) -> Opened:
@@ -159,14 +159,14 @@ class Sealer:
             # The limit is higher for DATA, which may be an MTU probe. The caller checks that it is one.
             raise WireError("long")
         if datagram[1] != _DATA:
-            return self._greeter.open(self._keyring, datagram, source, now, self._counter)
+            return self._hello_exchange.open(self._keyring, datagram, source, now, self._counter)
         if datagram[4:8] != self.tag:
             raise WireError("not-for-me")
         peer = self._sessions.find(datagram[SOURCE])
         if peer is None:
-            raise self._stranger(datagram, now)
+            raise self._unknown_session_error(datagram, now)
         counter = int.from_bytes(datagram[COUNTER], "big")
-        if not peer.window.fresh(counter):  # before decrypting, so that replays are cheap
+        if not peer.window.is_fresh(counter):  # before decrypting, so that replays are cheap
             raise WireError("replayed")
         if counter >= SESSION_PACKETS_MAX:
             raise WireError("counter")
@@ -180,7 +180,7 @@ class Sealer:
         peer.ring_key = int.from_bytes(datagram[2:4], "big")
         # The datagram is bound to this host's current session, so it cannot be an old replay. It therefore
         # proves the sender's session, if that was known only from a handshake request.
-        first = not self._sessions.is_current(peer) and self._sessions.learn(peer.host, peer.session)
+        first = not self._sessions.is_current(peer) and self._sessions.set_current(peer.host, peer.session)
         return Data(peer.host, plaintext, first)
 
     def _aead(self, datagram: bytes, peer: Peer) -> AESGCM:
@@ -194,9 +194,9 @@ class Sealer:
                 self._aeads.popitem(last=False)
         return self._aeads[pair]
 
-    def _stranger(self, datagram: bytes, now: float) -> WireError:
+    def _unknown_session_error(self, datagram: bytes, now: float) -> WireError:
         """Build the error for a datagram from an unknown session, with a reply that asks for a handshake."""
         key = self._keyring.key_of(datagram)
         if self._sessions.is_retired(datagram[SOURCE]):
             return WireError("retired-session")
-        return WireError("unknown-session", answer=self._greeter.who(key, datagram, now))
+        return WireError("unknown-session", answer=self._hello_exchange.who(key, datagram, now))

@@ -11,7 +11,7 @@ from collections import OrderedDict
 
 from meshd.model import HostId, SessionId
 from meshd.wire.header import TAG_SIZE, source_tags
-from meshd.wire.replay import Window
+from meshd.wire.replay import ReplayWindow
 
 # The most sessions to keep that were announced in a handshake request but not yet proved; the oldest are
 # dropped first.
@@ -33,7 +33,7 @@ class Peer:
         self.destination = self.source[:TAG_SIZE]
         # The peer's id and session, which are authenticated with each datagram to the peer but not sent.
         self.binding = host + session
-        self.window = Window()
+        self.window = ReplayWindow()
         self.ring_key = -1  # the id of the ring key that encrypted this peer's last datagram
 
 
@@ -66,7 +66,7 @@ class Sessions:
         """Return whether a header's ``source`` bytes identify a session that a newer one has replaced."""
         return source in self._retired
 
-    def learn(self, host: HostId, session: SessionId) -> bool:
+    def set_current(self, host: HostId, session: SessionId) -> bool:
         """Make a proved ``session`` the current session of ``host``, and reject the host's other sessions.
 
         Returns whether ``session`` is now current. It is refused if it was replaced earlier, or if another
@@ -89,7 +89,7 @@ class Sessions:
         self._current[host] = self._by_source[source] = peer
         return True
 
-    def consider(self, host: HostId, session: SessionId) -> None:
+    def add_candidate(self, host: HostId, session: SessionId) -> None:
         """Accept datagrams from a session that a handshake request announced, but that is not proved yet.
 
         Does nothing if the session is already known, or was replaced earlier.

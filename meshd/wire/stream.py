@@ -68,13 +68,13 @@ class Channel:
 
     def __init__(self, handshake: Handshake, first: bytes) -> None:
         self._handshake = handshake
-        self._in = bytearray()
-        self._out = bytearray(first)
-        self._blob = bytearray()  # the parts of an incomplete message array received so far
+        self._inbound = bytearray()
+        self._outbound = bytearray(first)
+        self._partial_message = bytearray()  # the parts of an incomplete message array received so far
         self._waiting: list[bytes] = []  # frames to send once the handshake is complete
         self._peer: HostId | None = None
-        self._sends: _Direction | None = None
-        self._receives: _Direction | None = None
+        self._send_cipher: _Direction | None = None
+        self._receive_cipher: _Direction | None = None
         self._finished = False
         self._broken = False
         self.established = False
@@ -139,14 +139,14 @@ class Channel:
 
     def outgoing(self) -> bytes:
         """Return and clear the bytes to be written to the socket."""
-        taken = bytes(self._out)
-        self._out.clear()
+        taken = bytes(self._outbound)
+        self._outbound.clear()
         return taken
 
     def _queue(self, flag: int, part: bytes) -> None:
         record = bytes((flag,)) + part
-        if self._sends is not None and self.established:
-            self._out += self._sends.seal(record)
+        if self._send_cipher is not None and self.established:
+            self._outbound += self._send_cipher.seal(record)
         else:
             self._waiting.append(record)
 
@@ -159,71 +159,71 @@ class Channel:
         if self._broken:
             raise WireError("broken")
         try:
-            self._in += data
-            if self._receives is None:
+            self._inbound += data
+            if self._receive_cipher is None:
                 self._read_greeting()
                 return []
-            return self._read_records(self._receives)
+            return self._read_records(self._receive_cipher)
         except WireError:
             self._broken = True
-            for buffer in (self._in, self._out, self._blob, self._waiting):
+            for buffer in (self._inbound, self._outbound, self._partial_message, self._waiting):
                 buffer.clear()
             raise
 
     def _read_greeting(self) -> None:
         # The other end must not send anything after its handshake message until this end has replied.
-        if len(self._in) > GREETING_BYTES:
+        if len(self._inbound) > GREETING_BYTES:
             raise WireError("early-data")
-        if len(self._in) < GREETING_BYTES:
+        if len(self._inbound) < GREETING_BYTES:
             return
-        agreed = self._handshake.read(bytes(self._in))
-        self._in.clear()
+        agreed = self._handshake.read(bytes(self._inbound))
+        self._inbound.clear()
         self._peer = agreed.peer
-        self._sends, self._receives = _Direction(agreed.send), _Direction(agreed.receive)
-        self._out += agreed.reply
+        self._send_cipher, self._receive_cipher = _Direction(agreed.send), _Direction(agreed.receive)
+        self._outbound += agreed.reply
         if not agreed.reply:  # we are the initiator, and the responder has echoed our challenge
-            self._establish(self._sends)
+            self._establish(self._send_cipher)
 
     def _establish(self, sends: _Direction) -> None:
         self.established = True
         for record in self._waiting:
-            self._out += sends.seal(record)
+            self._outbound += sends.seal(record)
         self._waiting.clear()
 
     def _read_records(self, receives: _Direction) -> list[bytes]:
         blobs: list[bytes] = []
         at = 0
-        while len(self._in) - at >= LENGTH_BYTES:
+        while len(self._inbound) - at >= LENGTH_BYTES:
             body = at + LENGTH_BYTES
-            length = bytes(self._in[at:body])
+            length = bytes(self._inbound[at:body])
             end = body + int.from_bytes(length, "big")
             if not _SMALLEST <= end - body <= _LARGEST:
                 raise WireError("record-length")
-            if len(self._in) < end:
+            if len(self._inbound) < end:
                 break
-            record = receives.open(length, bytes(self._in[body:end]))
+            record = receives.open(length, bytes(self._inbound[body:end]))
             at = end
-            if not self.established and self._sends is not None:
-                self._establish(self._sends)
-            if (blob := self._take(record[0], record[1:])) is not None:
+            if not self.established and self._send_cipher is not None:
+                self._establish(self._send_cipher)
+            if (blob := self._handle_frame(record[0], record[1:])) is not None:
                 blobs.append(blob)
-        del self._in[:at]
+        del self._inbound[:at]
         return blobs
 
-    def _take(self, flag: int, part: bytes) -> bytes | None:
+    def _handle_frame(self, flag: int, part: bytes) -> bytes | None:
         """Process one decrypted frame. If it completes an encoded message array, return that array."""
         if self.closed_cleanly:
             raise WireError("record-order", "a record follows the end")
-        if flag == _END and not part and not self._blob:
+        if flag == _END and not part and not self._partial_message:
             self.closed_cleanly = True
             return None
         if flag not in (_MORE, _LAST) or (flag == _MORE and not part):
             raise WireError("record-order")
-        if len(self._blob) + len(part) > STREAM_BLOB_MAX_BYTES:
+        if len(self._partial_message) + len(part) > STREAM_BLOB_MAX_BYTES:
             raise WireError("blob-length")
-        self._blob += part
+        self._partial_message += part
         if flag == _MORE:
             return None
-        blob = bytes(self._blob)
-        self._blob.clear()
+        blob = bytes(self._partial_message)
+        self._partial_message.clear()
         return blob

@@ -57,7 +57,7 @@ def timed(function, *args):
 
 def measure(netns, size, rounds):
     """Return medians in ms by way."""
-    firewall, echoes = netns.call(Firewall, OwnEvents()), OwnEvents()
+    firewall, own_events = netns.call(Firewall, OwnEvents()), OwnEvents()
     everybody = {}
     for n in range(size):
         everybody |= endpoint(n)
@@ -69,14 +69,14 @@ def measure(netns, size, rounds):
             timed(netns.call, firewall.change, one, {}) + timed(netns.call, firewall.change, {}, one)
         )
         text = commands(one, names.MARK)
-        add = timed(netns.call, lambda text=text: nfttool.run(echoes, ["-f", "-"], text))
+        add = timed(netns.call, lambda text=text: nfttool.run(own_events, ["-f", "-"], text))
         out = text.replace("add element", "delete element")
         spent["nft -f, its elements"].append(
-            add + timed(netns.call, lambda out=out: nfttool.run(echoes, ["-f", "-"], out))
+            add + timed(netns.call, lambda out=out: nfttool.run(own_events, ["-f", "-"], out))
         )
     assert len(netns.call(firewall.current, TEXT)[1]) == len(everybody)
     medians = {way: statistics.median(values) for way, values in spent.items()}
-    check = timed(netns.call, lambda: nfttool.run(echoes, ["-c", "-f", "-"], script(TEXT, everybody)))
+    check = timed(netns.call, lambda: nfttool.run(own_events, ["-c", "-f", "-"], script(TEXT, everybody)))
     firewall.close()
     return {**medians, "whole tables made and sealed, once": whole, "whole tables, nft -c alone": check}
 

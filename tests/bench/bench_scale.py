@@ -481,7 +481,7 @@ def give(host: Host, items: list[Item]) -> None:
     journal = Journal(host.dir / "state")
     journal.compact([*replay(journal.load(), bytes(32)).everything(), *items])
     journal.close()
-    daemon.give(host.dir / "state")
+    daemon.chown_to_daemon(host.dir / "state")
     shutil.rmtree(host.dir / "run" / "state")
 
 

@@ -153,7 +153,7 @@ class Place:
         return {name: sorted(f"{a['local']}/{a['prefixlen']}" for a in held) for name, held in told.items()}
 
 
-def card(name, index, more=""):
+def nic(name, index, more=""):
     """The lines that make a card with a carrier."""
     return f"link add {name} index {index} {more} up type veth peer name far{index} index {index + 100}\nlink set far{index} up"
 

@@ -64,7 +64,7 @@ def test_rows_read_ahead_serve_one_dump_and_what_changes_meanwhile_is_told(host)
     async def told():
         with host.kernel.watch() as watch:
             host.kernel.read_ahead()
-            host.kernel._ahead._thread.join()
+            host.kernel._prefetch._thread.join()
             host.run("bridge", "fdb", "del", key.mac.hex(":"), "dev", key.dev, "self")
             with trio.fail_after(60):
                 async for event in watch:

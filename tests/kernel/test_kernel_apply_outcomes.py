@@ -34,12 +34,12 @@ class Rig(Scripted):
         self.links, self.firewall = Mock(), Mock()
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
         self.firewall.learned = lambda _: {}
-        self.echoes, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
-        self.echoes.listens, self.echoes.fill = True, self.filled.append
-        self.applier = Applier(self, self.links, self.firewall, self.echoes, Conntrack())
+        self.own_events, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
+        self.own_events.has_listener, self.own_events.fill = True, self.filled.append
+        self.applier = Applier(self, self.links, self.firewall, self.own_events, Conntrack())
 
     def transact(self, messages):
-        assert self.echoes.at_work
+        assert self.own_events.is_applying
         self.sends += [len(messages)] if messages else []
         return [self.answers.pop(0) if self.answers else None for _ in super().transact(messages)]
 
@@ -85,7 +85,7 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
     op = ops.PutFdb(SELF, DST)
     assert rig.apply(op, errors=[errno.EEXIST, errno.ENOENT, number]) == ({op: number} if number else {})
     assert rig.changes[1:] == rows.del_fdb([SELF], INDEX) + rows.put_fdb([(SELF, DST)], INDEX, replace=True)
-    assert rig.echoes.take_row(("self", False, 5, MAC, None))
+    assert rig.own_events.take_entry(("self", False, 5, MAC, None))
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
 def test_an_event_that_names_no_sender_is_expected(rig, op, note):
     assert rig.apply(replace(op, key=replace(op.key, dev="mv2")), op) == {}
     assert (len(rig.changes), sorted(rig.links.indices.call_args.args[0])) == (2, ["mv1", "mv2"])
-    assert rig.echoes.take_row(note)
+    assert rig.own_events.take_entry(note)
 
 
 def many(count, *targets):
@@ -132,7 +132,7 @@ def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected
     assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
     assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
     assert rig.changes[2:-1] == rows.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
-    assert all(rig.echoes.take_row(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
+    assert all(rig.own_events.take_entry(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
 
 
 def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):
@@ -145,14 +145,14 @@ def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_
     todo = [ops.PutFdb(SELF, DST)] * 10_000 + [ops.PutNeigh(NEIGHBOUR, MAC)] * 10_000
     assert rig.apply(*todo) == {}
     assert rig.filled == [5, 0]
-    assert not rig.echoes.take_row(("self", True, 5, MAC, IP))
+    assert not rig.own_events.take_entry(("self", True, 5, MAC, IP))
 
 
 def test_work_ends_also_where_the_kernel_cannot_be_asked(rig):
     rig.links.indices = raising(BUSY)
     with pytest.raises(KernelError):
         rig.apply(ops.DelFdb(SELF))
-    assert not rig.echoes.at_work
+    assert not rig.own_events.is_applying
 
 
 def test_a_device_is_made_anew_only_once_it_is_gone(rig):
@@ -203,7 +203,7 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
     doubts = [
         FlowChanges((Published(None, 6, 7, IP, 8),)),
-        FlowChanges(given_up={IP}),
-        FlowChanges(bare={IP}),
+        FlowChanges(released_ips={IP}),
+        FlowChanges(unmasqueraded_ips={IP}),
     ]
     assert rig.doubts == [(each, {IP, OTHER}) for each in doubts]

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshd.dns import message, proxy
-from meshd.dns.shares import Shares
+from meshd.dns.shares import FairSlots
 from meshd.docker import intercept
 from meshd.docker.dnshelper import DnsHelper
 from meshd.docker.helperlink import HelperError, HelperLink
@@ -74,7 +74,7 @@ async def proxied(sandbox):
             await link.ask("await", sandbox.key)
             sandbox.mount()
             listeners = [*map(stack.enter_context, await link.sockets("listeners", sandbox.key))]
-            shares = Shares(8, trio.CancelScope.cancel)
+            shares = FairSlots(8, trio.CancelScope.cancel)
             made = proxy.Proxy(Container(link, sandbox.key), listeners, shares, lambda: None)
             nursery.start_soon(made.run)
             yield made

@@ -200,7 +200,7 @@ def _wish(said: dict[str, typing.Any]) -> cniconfig.AddRequest:
         for name in above:
             inner = inner.setdefault(name, {})
         inner[key] = value
-    return cniconfig.wish(cniconfig.Config("1.1.0", "blue", "blue", raw), args, "eth0", Netns(1))
+    return cniconfig.parse_add(cniconfig.Config("1.1.0", "blue", "blue", raw), args, "eth0", Netns(1))
 
 
 def docker_plugin() -> Iterator[str]:

@@ -195,10 +195,10 @@ class BootedHost:
 
     def clear_network(self) -> None:
         """Give the host, which must be off, a new network namespace, as a real boot does. eth0 keeps its MAC address."""
-        (card,) = json.loads(wires.ip("-n", self.ns, "-json", "link", "show", "eth0"))
+        (nic,) = json.loads(wires.ip("-n", self.ns, "-json", "link", "show", "eth0"))
         wires.ip("-n", self.ns, "link", "delete", "eth0")
         wires.ip("netns", "delete", self.ns)
-        wires.make_host(self._lab, self._number, mac=card["address"])
+        wires.make_host(self._lab, self._number, mac=nic["address"])
         wires.set_sysctls(self.ns, NOT_FORWARDING)
 
     def _stop(self, how: int) -> None:

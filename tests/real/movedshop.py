@@ -92,7 +92,7 @@ class Shop:
         """Store an item over HTTPS, from a machine outside the cluster. Return the answer, or curl's error."""
         certificate = self.hosts[1].path(f"{FOLDER}/traefik/tls/cert.pem")
         command = [
-            *wires.within(self._outside), "curl", "-sS", "--noproxy", "*", "--max-time", "15", "--cacert", certificate,
+            *wires.netns_prefix(self._outside), "curl", "-sS", "--noproxy", "*", "--max-time", "15", "--cacert", certificate,
             "--connect-to", f"::{entrance.address}:", f"https://shop.example.com/?{item}",
         ]  # fmt: skip
         done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -114,7 +114,7 @@ def moved(package: Path, docker: int, scratch: Path) -> Iterator[Shop]:
     lan = BootedLan(3, ["docker.io", "openssl"], _prepare, docker)
     try:
         # A resolver that knows no names. Removing the LAN ends it.
-        subprocess.run([*wires.within(wires.lan_namespace(lan.id)), *RESOLVER], check=True)
+        subprocess.run([*wires.netns_prefix(wires.lan_namespace(lan.id)), *RESOLVER], check=True)
         shop = Shop(lan)
         for number, recipe in enumerate(RECIPES.values()):
             recipe.write(scratch / f"{number}.tar")

@@ -25,7 +25,7 @@ class Addressing:
         self._forgotten = {}  # node -> the forgotten hosts that it knows, and since when
         ids = [host.id for host in world.hosts]
         first = blocks.genesis(NET, SPACE.size, creator.id, ids)
-        self.commit(creator, [first, *blocks.deal(first, SPACE, ids)])
+        self.commit(creator, [first, *blocks.distribute_initial_blocks(first, SPACE, ids)])
 
     def commit(self, host, items):
         for item in items:
@@ -68,15 +68,15 @@ class Addressing:
         """Ask the confirmers of the host's new blocks, and return its book."""
         book, members, reached = self.book(host), host.node.swim.members, self.reached(host)
         gone = members.keys() - {host.id, *(member.id for member in host.node.others())}
-        excused = gone if host.released else confirm.excused(members.values(), gone)
-        waiting = confirm.Confirming(host.id, book)
+        excused = gone if host.released else confirm.exempt_hosts(members.values(), gone)
+        waiting = confirm.ConfirmationTracker(host.id, book)
         for key, _ in book.held_by(NET, host.id):
             waiting.watch(key)
         for confirmer, keys in waiting.due(self.world.now, reached, excused).items():
             other = reached[confirmer]
             self.commit(other, [host.store.get(Kind.GRANT, key) for key in keys])
             if self.allocates(other):
-                waiting.heard(confirmer, filter(self.book(other).sound, keys))
+                waiting.heard(confirmer, filter(self.book(other).is_uncontested, keys))
         done = waiting.take_confirmed(excused)
         self.commit(host, [Item(Kind.CONFIRMED, key, Version(0, 0, host.id), Confirmed(NET)) for key in done])
         return book
@@ -130,7 +130,9 @@ class Addressing:
         if not self.allocates(host) or not node.in_sync(self.world.now):
             return
         records = takeover.due(node, self.book(host), [NET])
-        if records and (self._agreed_with_one(host) if host.released else not node.unheard(self.world.now)):
+        if records and (
+            self._agreed_with_one(host) if host.released else not node.uncompared_members(self.world.now)
+        ):
             counted = {member.id for member in node.others()}
             self.takeovers += [(host, item.body, counted) for item in records if item.kind == Kind.GRANT]
             self.commit(host, records)

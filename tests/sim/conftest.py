@@ -11,7 +11,7 @@ from meshd.wire import hostkeys, proofs
 @pytest.fixture(autouse=True)
 def _cached_cryptography(monkeypatch):
     """Compute each signature check and pairwise key once. Both are pure, and took a fifth of the time."""
-    signed = cache(hostkeys.signed)
-    monkeypatch.setattr(proofs, "signed", signed)
-    monkeypatch.setattr(authority, "signed", signed)
+    signed = cache(hostkeys.verify_signature)
+    monkeypatch.setattr(proofs, "verify_signature", signed)
+    monkeypatch.setattr(authority, "verify_signature", signed)
     monkeypatch.setattr(ringkeys, "pair_key", cache(hostkeys.pair_key))

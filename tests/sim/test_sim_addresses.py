@@ -11,7 +11,7 @@ from meshd.model import Forgotten, Item, Kind, Rank, Version
 from meshd.node import Node
 from meshd.node.freshness import Freshness
 from meshd.state.addresses import confirm
-from meshd.state.addresses.allocation import holdings
+from meshd.state.addresses.allocation import free_space_by_owner
 from meshd.state.store import Store
 
 STEPS = 50
@@ -33,7 +33,7 @@ def reboot(world, host, journal=None):
         for item in journal:
             host.store.merge(item)
     world.boot(host, seeds=())
-    host.node.freshness.doubt(world.now)
+    host.node.freshness.require_comparison(world.now)
 
 
 def join(world, seed):
@@ -115,7 +115,7 @@ class History:
             and addresses.allocates(host)
             and any(
                 other.store.digest == host.store.digest and addresses.grants(other) and holding.free
-                for holding in holdings(SPACE, addresses.book(host), addresses.usage(host))
+                for holding in free_space_by_owner(SPACE, addresses.book(host), addresses.usage(host))
                 if (other := addresses.reached(host).get(holding.owner))
             )
         )
@@ -209,9 +209,9 @@ def test_addresses_are_available_and_unique_in_a_random_history(seed):
 
 
 WITHOUT = {
-    "grants that need no confirmer": (confirm, "excused", lambda members, gone: gone, "refused"),
+    "grants that need no confirmer": (confirm, "exempt_hosts", lambda members, gone: gone, "refused"),
     "confirmers beside a released host": (
-        confirm, "excused", lambda members, gone: {member.id for member in members}, "duplicate",
+        confirm, "exempt_hosts", lambda members, gone: {member.id for member in members}, "duplicate",
     ),
     "the heir's comparison with all members": (Node, "unheard", lambda self, now: [], "duplicate"),
     "the check after a reboot": (Freshness, "doubt", lambda self, now: None, "duplicate"),
@@ -279,7 +279,7 @@ def test_the_heir_waits_for_a_host_that_is_off_and_leaves_it_the_block_that_only
     for _ in range(3):
         world.run(NOTICED_S)
         addresses.keep_house(heir)
-    assert [member.id for member in heir.node.unheard(world.now)] == [taker.id]
+    assert [member.id for member in heir.node.uncompared_members(world.now)] == [taker.id]
     assert addresses.book(heir).owner_of(NET, index) == dead.id
     reboot(world, taker)
     for _ in range(2):
@@ -315,7 +315,7 @@ def test_an_heir_compares_with_many_hosts_within_a_second():
     heir, dead = world.hosts[:2]
     world.crash(dead)
     forget(world, heir, dead)
-    assert len(heir.node.unheard(world.now)) == 22
+    assert len(heir.node.uncompared_members(world.now)) == 22
     world._drain(heir)
     world.run(1)
-    assert heir.node.unheard(world.now) == []
+    assert heir.node.uncompared_members(world.now) == []

@@ -11,7 +11,7 @@ from meshd.node import Node
 from meshd.node.authority import Authority
 from meshd.node.dismissal import Dismissal
 from meshd.node.gate import Gate
-from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.hostkeys import expulsion_text, verify_signature
 from meshd.wire.key_exchange import Answer
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
@@ -27,10 +27,12 @@ def verified_under_the_present_key(self, item):
     if not isinstance(item.body, Forgotten):
         return False
     operator, *_ = self._trust.operators()
-    return signed(operator, item.body.signature, expulsion(self._trust.cluster, item.id, item.body.number))
+    return verify_signature(
+        operator, item.body.signature, expulsion_text(self._trust.cluster, item.id, item.body.number)
+    )
 
 
-def outlives_the_key(self, token, now_ms, host=b"", ended=Gate.ended):
+def outlives_the_key(self, token, now_ms, host=b"", ended=Gate.why_token_invalid):
     why = ended(self, token, now_ms, host)
     return None if why == Answer.OUTDATED else why
 

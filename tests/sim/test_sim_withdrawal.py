@@ -23,7 +23,7 @@ from meshd.model import (
 )
 from meshd.policy import records
 from meshd.state.addresses.grants import grant_item
-from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.hostkeys import expulsion_text, verify_signature
 
 BLUE = b"b" * 16
 
@@ -76,14 +76,16 @@ def test_the_policy_that_a_host_wrote_before_its_expulsion_stands_and_its_later_
     world = cluster(1, 4)
     thief = world.hosts[1]
     entries = Isolation(BLUE, "*"), Rule(BLUE, "web", "db"), Rule(BLUE, "old", "db"), Rule(BLUE, "*", "db")
-    isolation, kept, removed, later = (records.written(each, None, thief.id, local=False) for each in entries)
-    for item in (isolation, kept, removed, records.ended(removed, thief.id)):
+    isolation, kept, removed, later = (
+        records.entry_record(each, None, thief.id, local=False) for each in entries
+    )
+    for item in (isolation, kept, removed, records.tombstone(removed, thief.id)):
         world.put(thief, item)
     world.run(1)
     world.split(world.hosts[:1], world.hosts[1:])
     world.expel(world.hosts[0], thief.id)
     revived = replace(removed, version=Version(0, 2, thief.id))
-    for item in (later, revived, records.ended(isolation, thief.id), records.ended(kept, thief.id)):
+    for item in (later, revived, records.tombstone(isolation, thief.id), records.tombstone(kept, thief.id)):
         world.put(thief, item)
     world.run(1)
     assert world.hosts[2].store.get(Kind.ISOLATION, isolation.id).dead
@@ -95,7 +97,7 @@ def test_the_policy_that_a_host_wrote_before_its_expulsion_stands_and_its_later_
 def test_an_unsigned_rule_from_a_peer_is_refused():
     world = cluster(1, 2)
     first, second = world.hosts
-    rule = records.written(Rule(BLUE, "*", "db"), None, first.id, local=False)
+    rule = records.entry_record(Rule(BLUE, "*", "db"), None, first.id, local=False)
     first.node.merge(rule, None, world.now)  # bypasses signing
     world.run(2)
     assert second.node.counters["refused record"]
@@ -106,7 +108,7 @@ def test_only_a_members_own_decision_to_add_a_subnet_survives(world):
     _, thief, unaware, _ = world.hosts
     grants = [grant_item(Grant(BLUE, n, 1, BLUE, BLUE, BLUE, opens=(Subnet("", ""),))) for n in range(3)]
     world.put(thief, grants[0])
-    world.put(unaware, unaware.node.authority.vouch(grants[1]))
+    world.put(unaware, unaware.node.authority.countersign(grants[1]))
     world.put(unaware, grants[2])
     world.run(1)
     for host in heal(world):
@@ -206,12 +208,15 @@ def test_an_expelled_host_is_told_so_without_the_signature_that_would_prove_a_ri
     bodies = [
         item.body for item in thief.store.everything() if isinstance(item.body, Forgotten | RingKeyFacts)
     ]
-    assert not any(signed(OPERATORS_KEY, body.signature, expulsion(CLUSTER, thief.id, 1)) for body in bodies)
+    assert not any(
+        verify_signature(OPERATORS_KEY, body.signature, expulsion_text(CLUSTER, thief.id, 1))
+        for body in bodies
+    )
 
 
 def test_a_key_that_a_thief_makes_with_a_leaked_signature_is_replaced(world):
     first, thief, unaware, _ = world.hosts
-    body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion(CLUSTER, thief.id, 1)))
+    body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion_text(CLUSTER, thief.id, 1)))
     forged = SimpleNamespace(expelled={thief.id: body}, without=b"", stamp=b"")
     world.run(1)
     world.put(thief, thief.node.ring.make(forged, world.now, world.wall_ms()))

@@ -433,10 +433,10 @@ class Theft:
         if any(version > best.node.ring.version for version in theirs):
             self.rotate(best)  # the documented limit of two expulsions on different sides of a partition
         for host in self.honest:
-            if host.node.ring.key != best.node.ring.key or not best.node.authority.member(host.id):
+            if host.node.ring.key != best.node.ring.key or not best.node.authority.is_member(host.id):
                 token = self.token(best, shared=False)
                 self.trust(host, token.operator, token.former)
-                host.node.ring_talk.offer(token.key, [best.address], self.world.now)
+                host.node.key_exchange.rejoin_with_token(token.key, [best.address], self.world.now)
                 self.world.write(host)
         if len({host.store.digest for host in self.honest if host.node.ring.key == best.node.ring.key}) > 1:
             self.replace_operator(best)  # some were signed again with a key that not all have trusted

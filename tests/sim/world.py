@@ -149,12 +149,12 @@ class World:
         """Expel the host with this id as `meshctl expel` does. Return the record of the new ring key."""
         node = by.node
         number, roll = (
-            expulsion.number(node, expelled),
-            expulsion.draw_up(node, expelled, self.random.randbytes(16)),
+            expulsion.expulsion_number(node, expelled),
+            expulsion.build_roll(node, expelled, self.random.randbytes(16)),
         )
         signed = operator.sign(rolls.text(CLUSTER, expelled, rolls.roll_id(roll)))
         roll = msgspec.structs.replace(roll, signature=signed)
-        signature = operator.sign(hostkeys.expulsion(CLUSTER, expelled, number))
+        signature = operator.sign(hostkeys.expulsion_text(CLUSTER, expelled, number))
         node.put(expulsion.records(node, expelled, number, signature, roll, self.wall_ms()), self.now)
         self._drain(by)
         return self.rotate(by)
@@ -231,7 +231,7 @@ class World:
         if host.node is None:
             return False
         primary = host.node.sealer.keyring.primary
-        return primary in other.node.sealer.keyring.keys and not other.node.refuses(host.id, primary.id)
+        return primary in other.node.sealer.keyring.keys and not other.node.why_refused(host.id, primary.id)
 
     def _sync(self, host, wanted):
         node, other = host.node, self._by_address.get(wanted.address)
@@ -271,7 +271,7 @@ class World:
 
         def fetched():
             if host.node is node and self._answers(host, other):
-                for item in list(repair.wanted(other.store, Want(wanted.keys))):
+                for item in list(repair.requested_records(other.store, Want(wanted.keys))):
                     node.take_fetched(item, wanted.peer, self.now)
                 self._drain(host)
 
@@ -329,7 +329,7 @@ class World:
     def _admit(self, host, node, asked):
         if host.node is node and (applicant := node.gate.applicant(asked.datagram, self.now)) is not None:
             with contextlib.suppress(NotCurrent):
-                node.put(node.gate.paperwork(applicant, self.wall_ms()), self.now)
+                node.put(node.gate.admission_records(applicant, self.wall_ms()), self.now)
             node.admit(applicant, asked.source, self.now, self.wall_ms())
             self._drain(host)
 

@@ -51,7 +51,7 @@ class Site:
         self.world.nursery = nursery
         self.cluster = self.world.hosts[0]
         self.kernel = self.cluster.kernel.bridging
-        self.kernel.cards = {
+        self.kernel.nics = {
             "eth0": Nic("eth0", index=2, up=True, mac=ETH_MAC),
             "eth1": Nic("eth1", index=3, up=True, mac=OTHER_MAC),
         }
@@ -61,11 +61,11 @@ class Site:
         await bridges.create(self.cluster, BridgeRequest(name))
         bridge_id, bridge = recorded(self.cluster, name)
         alias = names.lan_bridge_alias(self.cluster.mark, bridge_id)
-        self.kernel.cards[name] = Nic(name, index=9, kind="bridge", alias=alias, up=True, mac=bridge.mac)
+        self.kernel.nics[name] = Nic(name, index=9, kind="bridge", alias=alias, up=True, mac=bridge.mac)
         return bridge_id
 
-    async def add(self, card="eth0", bridge="br0", within=60.0):
-        return await ports.add(self.cluster, PortRequest(bridge, card, within))
+    async def add(self, nic="eth0", bridge="br0", within=60.0):
+        return await ports.add(self.cluster, PortRequest(bridge, nic, within))
 
     def restarted(self, boot=None):
         """Another daemon with the same disk."""
@@ -78,14 +78,14 @@ class Site:
     def ports(self):
         return [(p.name, bool(p.deadline_ms)) for b in self.cluster.bridges.values() for p in b.ports]
 
-    def master(self, card="eth0"):
-        return self.kernel.cards[card].master
+    def master(self, nic="eth0"):
+        return self.kernel.nics[nic].master
 
     def change(self, name, **fields):
-        self.kernel.cards[name] = msgspec.structs.replace(self.kernel.cards[name], **fields)
+        self.kernel.nics[name] = msgspec.structs.replace(self.kernel.nics[name], **fields)
 
     def reverted(self):
-        events = self.cluster.events.kept()
+        events = self.cluster.events.recent()
         return [event["why"] for event in events if event["kind"] == "bridge-port-reverted"]
 
 

@@ -12,7 +12,7 @@ ABOUT = MemberFacts("p", bytes((192, 0, 2, 2)), 7947, b"s" * 16)
 
 def events(cluster, *left_out):
     said = [
-        {key: event[key] for key in event if key not in ("seq", "time")} for event in cluster.events.kept()
+        {key: event[key] for key in event if key not in ("seq", "time")} for event in cluster.events.recent()
     ]
     return [event for event in said if event["kind"] not in left_out]
 

@@ -18,23 +18,23 @@ class FakeBridging:
     """Devices by name, what the host has on each, and which moves were asked for."""
 
     def __init__(self):
-        self.cards = {}
+        self.nics = {}
         self.on = {}
         self.moves = []
         self.refuse = None
         self.kept_back = []
         self.uppers = {}  # by ifindex
 
-    def card(self, name):
-        return self.cards.get(name, Nic(name, missing=True))
+    def nic(self, name):
+        return self.nics.get(name, Nic(name, missing=True))
 
-    brief = card
+    read_nic_basics = nic
 
-    def sharing(self, index):
+    def macvlans_and_ipvlans(self, index):
         return self.uppers.get(index, [])
 
     def dependent(self, index):
-        return next(iter(self.sharing(index)), None)
+        return next(iter(self.macvlans_and_ipvlans(index)), None)
 
     def device_configuration(self, index):
         return self.on.get(index, DeviceConfiguration())
@@ -53,14 +53,14 @@ class FakeBridging:
         return self.kept_back
 
     def _master(self, move, master):
-        card = self.cards[move.card]
-        self.cards[move.card] = msgspec.structs.replace(
-            card, master=master, master_kind="bridge" if master else ""
+        nic = self.nics[move.nic]
+        self.nics[move.nic] = msgspec.structs.replace(
+            nic, master=master, master_kind="bridge" if master else ""
         )
-        if move.bridge in self.cards:
-            bridge = self.cards[move.bridge]
-            ports = tuple(name for name, one in self.cards.items() if one.master == move.bridge)
-            self.cards[move.bridge] = msgspec.structs.replace(bridge, ports=ports, mac=move.mac)
+        if move.bridge in self.nics:
+            bridge = self.nics[move.bridge]
+            ports = tuple(name for name, one in self.nics.items() if one.master == move.bridge)
+            self.nics[move.bridge] = msgspec.structs.replace(bridge, ports=ports, mac=move.mac)
 
 
 class FakeKernel:
@@ -193,12 +193,12 @@ class FakeReconciler:
         return function(*args)
 
     @asynccontextmanager
-    async def coming(self, id_, endpoint, attachment, spec):
+    async def attaching(self, id_, endpoint, attachment, spec):
         name, kernel = attachment.host_if, self.cluster.kernel
         refused = PutLink(Link(name, "veth", "", spec.mtu))
         self.told.append((endpoint.network, id_))
         try:
-            with self.making(name):
+            with self.protecting(name):
                 await self.settled()
                 if kernel.fail_create:
                     self.refused[refused] = kernel.fail_create
@@ -211,7 +211,7 @@ class FakeReconciler:
                 kernel.links.pop(name, None)
 
     @contextmanager
-    def making(self, link):
+    def protecting(self, link):
         self.being_made.add(link)
         try:
             yield

@@ -77,15 +77,17 @@ class Model:
         self.tables.endpoint_changed(id_of(number), NET)
 
     def allow(self, source, destination, *ports):
-        return self._write(records.written(Rule(NET, source, destination, ports), None, ME, local=False))
+        return self._write(records.entry_record(Rule(NET, source, destination, ports), None, ME, local=False))
 
     def isolate(self, selector="*", egress=False, audit=False, reject=False):
         return self._write(
-            records.written(Isolation(NET, selector, egress, audit, reject=reject), None, ME, local=False)
+            records.entry_record(
+                Isolation(NET, selector, egress, audit, reject=reject), None, ME, local=False
+            )
         )
 
     def remove(self, id_):
-        self._write(records.ended(self.items[id_], ME))
+        self._write(records.tombstone(self.items[id_], ME))
 
     def _write(self, item):
         before, self.items[item.id] = self.items.get(item.id), item

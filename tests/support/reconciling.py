@@ -58,7 +58,7 @@ def lose(rig, key):
     """Have somebody delete a row, whose event names it."""
     rows = rig.kernel.state.neigh if isinstance(key, NeighKey) else rig.kernel.state.fdb
     del rows[key]
-    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, told=EntryEvent(gone=True)))
+    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, entry=EntryEvent(gone=True)))
 
 
 class Coming:
@@ -82,7 +82,7 @@ class Coming:
 
     def begin(self):
         spec = PeerSpec(self.attachment.peer_if, self.endpoint.mac, 1450)
-        return self.rig.reconciler.coming(self.id, self.endpoint, self.attachment, spec)
+        return self.rig.reconciler.attaching(self.id, self.endpoint, self.attachment, spec)
 
     def wanted(self):
         """What should be there with it."""

@@ -56,7 +56,7 @@ class Server(Machine):
         self.asked = wanted, mark
         return Underlay(self.address, "card0", 1400, ())
 
-    def offload(self, cards):
+    def offload(self, nics):
         return ["offloading"]
 
     def wireguard(self, secret):

@@ -21,7 +21,7 @@ class Measure:
         self._pump, host.gossip.pump = host.gossip.pump, self.pump
         host.node.measure_path = lambda other, _now: self.wanted.append(other)
         host.node.measuring = lambda other: trio.current_time() < self.known[other]
-        host.node.carries = lambda other: 0 if host.node.measuring(other) else 1400
+        host.node.known_path_mtu = lambda other: 0 if host.node.measuring(other) else 1400
 
     def pump(self):
         self._pump()

@@ -2,14 +2,14 @@
 
 import trio
 
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.propagation import Propagation
 from meshd.hosts import queries
 from meshd.messages import BlockAsk
 from meshd.model import FIRST_LOCAL_KIND, Kind
 from meshd.networks.grant_requests import GrantRequests
-from meshd.state.addresses.confirm import excused
+from meshd.state.addresses.confirm import exempt_hosts
 
 
 class Unplugged:
@@ -45,7 +45,7 @@ class InstantAsks(GrantRequests):
         super().__init__(cluster)
         self.of = cluster
 
-    async def _granted(self, host, ask, silent, refused, along=()):
+    async def _request_grants(self, host, ask, silent, refused, along=()):
         """Let the other host answer at once. A host that is down, or ``drop_answers``, causes the timeout."""
         other, request = self.of.world.named(host), ask(1)
         for item in (item for news in along for item in news.items):
@@ -55,7 +55,7 @@ class InstantAsks(GrantRequests):
         await trio.lowlevel.checkpoint()
         if host in self.of.world.down:
             raise silent
-        answer = await answer_for(other.features.addresses.ctx, self.of.me, request)
+        answer = await grant_or_refuse(other.features.addresses.ctx, self.of.me, request)
         if self.of.drop_answers:
             raise silent
         if answer.refusal:
@@ -68,11 +68,13 @@ class InstantAsks(GrantRequests):
         await trio.lowlevel.checkpoint()
         missing = set()
         for key in grants:
-            confirmers = self.of.grants.confirmers(key) - excused(self.of.members.values(), self.of.gone())
+            confirmers = self.of.grants.confirmers(key) - exempt_hosts(
+                self.of.members.values(), self.of.gone()
+            )
             silent = confirmers - set(self.of.alive())
             for confirmer in confirmers - silent:
                 self.of.world.named(confirmer).take(self.of.store.get(Kind.GRANT, key))
-                if not self.of.world.named(confirmer).grants.sound(key):
+                if not self.of.world.named(confirmer).grants.is_uncontested(key):
                     silent |= {confirmer}
             if not silent:
                 self.of.grants.confirm(key)

@@ -2,7 +2,7 @@
 
 from meshd.model import HostFacts
 from meshd.plan import tunnel
-from meshd.plan.tunnel import ROUTES, SeenPeer, TunnelState
+from meshd.plan.tunnel import ROUTES, PeerState, TunnelState
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -45,7 +45,7 @@ class FakeWireguard:
             raise self.refuses
         peers = dict(self.seen.peers)
         for key, peer in steps.peers.items():
-            peers[key] = SeenPeer(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
+            peers[key] = PeerState(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
         for key in steps.removed:
             del peers[key]
         self.seen = TunnelState(want.device, frozenset(ROUTES), peers)

@@ -72,7 +72,7 @@ class MemoryDisk:
             self.batches.append(list(entries))
         then()
 
-    def note(self, entry):
+    def write_later(self, entry):
         pass
 
     def compact_soon(self):
@@ -82,7 +82,7 @@ class MemoryDisk:
 class MemoryRingFile(RingFile):
     """Replaces the RingFile, and writes nothing."""
 
-    async def keep(self, cluster):
+    async def save(self, cluster):
         pass
 
 
@@ -289,7 +289,7 @@ class World:
             for item in list(host.store.everything()):
                 if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
                     for other in self.hosts:
-                        if other.store.newer(item):
+                        if other.store.is_newer(item):
                             other.take(item)
 
 

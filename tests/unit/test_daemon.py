@@ -126,7 +126,7 @@ class Process:
         steps.skip("take over", daemon.adopt, "at_start")
         steps.skip("default bridge", daemon, "ensure_bridge")
         steps.skip("release other boots", daemon.detach, "release_other_boots")
-        steps.skip("sweep", daemon.lan, "sweep")
+        steps.skip("sweep", daemon.lan, "delete_unused_vlans")
         steps.skip("recover ports", daemon.ports, "recover")
         steps.skip("keep Docker's addresses", daemon.binding, "keep_all_aux")
         steps.watch("serve", ApiServer, "serve")
@@ -232,7 +232,7 @@ async def test_the_daemon_starts_on_a_libc_without_mallopt(process, monkeypatch)
 
 
 async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
-    process.steps.skip("clocks", daemon.rollback.Watch, "look")
+    process.steps.skip("clocks", daemon.rollback.ClockJumpWatch, "check")
     async with process.running() as cluster:
         _, woken, every_s = process.steps.args["gossip"]
         woken(0.25)
@@ -364,7 +364,7 @@ async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(
         requests.start_soon(cluster.features.docker.container_names.requesters.joining, "network", "endpoint")
         await trio.testing.wait_all_tasks_blocked()
         assert requests.child_tasks
-        cluster.features.docker.container_names.proxies.give_up()
+        cluster.features.docker.container_names.proxies.note_helper_unreachable()
 
 
 async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_can(
@@ -393,7 +393,7 @@ async def test_an_error_for_the_operator_ends_the_daemon_by_itself_and_a_fault_w
 
 
 async def test_a_copy_of_a_host_that_runs_goes_on_with_its_new_identity(process, server, mock_clock):
-    process.steps.watch("ask", startup.duplicate_id, "answers", lambda *_: True)
+    process.steps.watch("ask", startup.duplicate_id, "duplicate_answers", lambda *_: True)
     original = server.load((Kind.MEMBER, member(THERE))).who
     async with process.running() as cluster:
         assert (cluster.me != original.host, [*cluster.alarms]) == (True, ["cloned-image"])

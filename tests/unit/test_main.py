@@ -19,7 +19,7 @@ from tests.unit.steps import raising
 def started(monkeypatch):
     """Nothing is read or started; what would be started is listed."""
     found = []
-    monkeypatch.setattr(files, "read_operators", lambda _: '[docker]\nsocket = "/engine"')
+    monkeypatch.setattr(files, "read_config_text", lambda _: '[docker]\nsocket = "/engine"')
     monkeypatch.setattr(
         daemon, "main", lambda said, path: found.append((said.docker.socket, str(path), gc.isenabled()))
     )

@@ -84,7 +84,7 @@ async def test_only_a_host_that_knows_no_other_waits_for_the_names_of_its_seeds(
     server, monkeypatch, known, waits, mock_clock
 ):
     waited = []
-    Steps(monkeypatch).watch("look", Seeds, "look", lambda _, seconds: waited.append(seconds))
+    Steps(monkeypatch).watch("look", Seeds, "resolve", lambda _, seconds: waited.append(seconds))
     server.load((Kind.MEMBER, member(HERE)), *((Kind.MEMBER, member(THERE), id_) for id_ in known))
     async with server.started():
         assert waited == waits
@@ -148,7 +148,7 @@ async def test_a_host_whose_identity_answers_at_its_former_address_begins_anew(
     server, monkeypatch, was_at, answers, copy, mock_clock
 ):
     steps = Steps(monkeypatch)
-    steps.watch("ask", duplicate_id, "answers", lambda *_: answers)
+    steps.watch("ask", duplicate_id, "duplicate_answers", lambda *_: answers)
     facts = HostFacts("h", bytes(4), 4789, 1500, operator=b"o" * 32)
     before = server.load((Kind.MEMBER, member(was_at)), (Kind.HOST, facts)).who
     async with server.started() as cluster:
@@ -238,7 +238,7 @@ def test_an_identity_that_was_given_up_is_not_restored(server, how):
         shutil.rmtree(server.state_dir)
         server.state_dir.mkdir()
     else:
-        identity.disown(server.state_dir)
+        identity.mark_as_cloned(server.state_dir)
     assert server.load().who.host != before.who.host
 
 
@@ -342,7 +342,7 @@ async def test_a_device_without_a_record_is_deleted_only_without_any_doubt(serve
 async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, mock_clock, monkeypatch):
     async with server.reconciling() as cluster:
         await blue_with_web(cluster)
-        steps, before = Steps(monkeypatch), len(cluster.events.kept())
+        steps, before = Steps(monkeypatch), len(cluster.events.recent())
         steps.skip("address", cluster.features.hosts.own_address, "changed")
         steps.skip("bridges", PortKeeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
@@ -352,7 +352,7 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
             server.openings.edits = [Edit(Chain("ip", "filter", "FORWARD"), what)]
             server.send_event.send_nowait(KernelEvent("other firewall"))
             await passes(mock_clock, 5)
-        told = [event["kind"] for event in cluster.events.kept()[before:]]
+        told = [event["kind"] for event in cluster.events.recent()[before:]]
         assert told == ["forward-opened", *["kernel-repaired"] * FIGHT_REPAIRS_PER_MIN, "kernel-fight"]
 
 
@@ -374,7 +374,7 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
             4900,
         )
         cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))
-        await cluster.features.hosts.ring_file.keep(cluster)
+        await cluster.features.hosts.ring_file.save(cluster)
     assert server.load().ring.primary.id == 2
 
 
@@ -389,7 +389,9 @@ async def test_all_repairs_of_the_kernel_and_of_the_tunnel_are_counted(server, m
             server.openings.edits = [Edit(chain, what) for chain in chains]
             server.send_event.send_nowait(KernelEvent("route", 0, ""))
             await passes(mock_clock, 5)
-        assert [event["count"] for event in cluster.events.kept() if event["kind"] == "kernel-repaired"] == [
+        assert [
+            event["count"] for event in cluster.events.recent() if event["kind"] == "kernel-repaired"
+        ] == [
             1,
             2,
         ]

@@ -16,7 +16,7 @@ import click
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
 from meshctl.errors import CommandError, Failed, NotFound
-from meshctl.group import exactly_one, repeatable, together
+from meshctl.group import combine_options, exactly_one, repeatable
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, opened, path_of
 from meshctl.namespaces.process import signals_raised
@@ -39,7 +39,7 @@ def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[
     return labels or None
 
 
-endpoint_options = together(  # shared by attach and run
+endpoint_options = combine_options(  # shared by attach and run
     click.option(
         "--name",
         type=WORD,
@@ -84,7 +84,7 @@ endpoint_options = together(  # shared by attach and run
         text="Allow traffic that is blocked by default: forwarding, router-advertisements or dhcp-server.",
     ),
 )
-namespace_options = together(
+namespace_options = combine_options(
     click.option(
         "--netns",
         type=WORD,
@@ -159,7 +159,7 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
             # Defer signals until the response arrives, because a rollback needs the endpoint's id from the
             # response.
             with interrupts.deferred():
-                status, made = _ask(client, namespace, body)
+                status, made = _request_attach(client, namespace, body)
             configure(client, made, namespace)
             _wait_until_reached(client, made["id"])
             warn(*made["plumb"].get("warnings", ()))
@@ -183,7 +183,7 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
     return next(name for number in itertools.count() if (name := f"eth{number}") not in taken)
 
 
-def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+def _request_attach(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
     """Send the attach request from a thread inside the namespace.
 
     The request contains the thread's id, which lets the daemon create the interface directly in the
@@ -237,9 +237,15 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
     """
     everywhere = client.get("endpoints")
     with contextlib.suppress(NotFound):
-        return [str(endpoints.named([each for each in everywhere if _is_on(each, network)], wanted)["id"])]
+        return [
+            str(
+                endpoints.find_endpoint(
+                    [each for each in everywhere if _is_on_network(each, network)], wanted
+                )["id"]
+            )
+        ]
     try:
-        other = endpoints.named(everywhere, wanted)["network"]
+        other = endpoints.find_endpoint(everywhere, wanted)["network"]
     except NotFound:
         if ENDPOINT_ID.fullmatch(wanted):
             return []
@@ -250,7 +256,7 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
     )
 
 
-def _is_on(endpoint: dict[str, Any], network: str) -> bool:
+def _is_on_network(endpoint: dict[str, Any], network: str) -> bool:
     """Return whether an endpoint is on ``network``, which is a name, an id or an id prefix."""
     by_id = str(endpoint.get("network_id")).startswith(network.lower())
     return endpoint.get("network") == network or (by_id and len(network) >= NETWORK_ID_MIN_CHARS)

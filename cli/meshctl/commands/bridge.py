@@ -51,7 +51,7 @@ def list_bridges(invocation: Invocation) -> list[Record]:
 
 
 @bridge.command()
-@batch.names("names")
+@batch.names_argument("names")
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove bridges that have no ports."""

@@ -9,7 +9,7 @@ from meshctl import __version__, terminal
 from meshctl.errors import EXIT_FAILED, Unreachable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.table import measure, pairs, printable, table
+from meshctl.table import format_quantity, pairs, printable, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
 DRIFT = ("missing", "stale")  # `meshctl diff` fails on these differences, but not on other programs' objects
@@ -36,8 +36,8 @@ MEMBERS = Listing(
     Column("ID", "id", wide=True),
     Column("ADDRESS", _address),
     Column("STATE", "state"),
-    Column("RTT", lambda member: measure(member.get("rtt_ms"), "ms"), wide=True),
-    Column("SEEN", lambda member: measure(member.get("last_seen_s"), "s"), wide=True),
+    Column("RTT", lambda member: format_quantity(member.get("rtt_ms"), "ms"), wide=True),
+    Column("SEEN", lambda member: format_quantity(member.get("last_seen_s"), "s"), wide=True),
     Column("VERSION", "version"),
     Column("NOTES", _notes),
 )
@@ -56,7 +56,7 @@ def members(invocation: Invocation, all_: bool) -> list[Record]:
     return [each for each in invocation.client.get("members") if all_ or not each.get("gone")]
 
 
-def _waiting(setting: Record) -> str | None:
+def _pending_change_text(setting: Record) -> str | None:
     if setting.get("next") == setting.get("value"):
         return None
     return f"{printable(setting.get('next'))} after a {setting.get('change')}"
@@ -66,7 +66,7 @@ SETTINGS = Listing(
     Column("KEY", "key"),
     Column("VALUE", "value", cut=True),
     Column("FROM", lambda setting: "default" if setting.get("source") == "default" else "file"),
-    Column("WAITING", _waiting),
+    Column("WAITING", _pending_change_text),
     Column("CHANGE", "change", wide=True),
     Column("FILE", lambda each: None if each.get("source") == "default" else each.get("source"), wide=True),
     quiet="KEY",

@@ -119,4 +119,4 @@ def put(executable: bytes, directory: Path) -> tuple[Path, bool]:
         directory.mkdir(parents=True, exist_ok=True)
         return path, files.put(path, executable, 0o755)
     except OSError as error:
-        raise files.not_written(path, error, "--dir") from None
+        raise files.write_error(path, error, "--dir") from None

@@ -62,7 +62,7 @@ def create(
     if name is not None and len(networks) != 1:
         raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
     client = ctx.obj.client
-    names = _missing(client, _docker_networks(host)) if every else networks
+    names = _missing_networks(client, _docker_networks(host)) if every else networks
     if not names:
         note("Docker already has all networks")
     _check_dns(client)
@@ -127,7 +127,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
     for each in present:
         if _is_obsolete(client, each):
             attempt("removed", each["Name"], _remove, each, host)
-    for name in _missing(client, [each for each in present if each["Name"] not in done["removed"]]):
+    for name in _missing_networks(client, [each for each in present if each["Name"] not in done["removed"]]):
         attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
     ctx.obj.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
     ctx.exit(status)
@@ -180,12 +180,12 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
     done = _run(command)
     network_id = done.stdout.strip()
     if done.returncode and "already exists" in done.stderr:
-        network_id = _existing(host, command[-1], found)
+        network_id = _existing_network_id(host, command[-1], found)
         note(f"Docker already has network {found['name']}, as {command[-1]}")
     elif done.returncode:
         if "--ipv4=false" in command:
             _check_ipv6_only(found["name"], host)
-        raise _failed(done)
+        raise _docker_error(done)
     return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
 
 
@@ -223,7 +223,7 @@ def _docker_networks(host: str | None) -> list[dict[str, Any]]:
     return [each for each in found if "network" in (each.get("Options") or {})]
 
 
-def _missing(client: Client, present: list[dict[str, Any]]) -> list[str]:
+def _missing_networks(client: Client, present: list[dict[str, Any]]) -> list[str]:
     """Return the names of the cluster's networks that need a Docker network and have none in ``present``."""
     known = {each["Options"]["network"] for each in present}
     return [
@@ -259,7 +259,7 @@ def _docker(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
     done = _run(_argv(host, *args))
     if done.returncode:
-        raise _failed(done)
+        raise _docker_error(done)
     return done.stdout
 
 
@@ -272,7 +272,7 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
         ) from None
 
 
-def _existing(host: str | None, name: str, found: dict[str, Any]) -> str:
+def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> str:
     """Return the id of the Docker network ``name``.
 
     Raises Failed if its settings differ from those of the cluster's network ``found``.
@@ -288,7 +288,7 @@ def _existing(host: str | None, name: str, found: dict[str, Any]) -> str:
         }
         subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise _failed(done, "docker network inspect returned nothing") from None
+        raise _docker_error(done, "docker network inspect returned nothing") from None
     differing = [
         f"{key} is {printable(actual)}, not {printable(wanted)}"
         for key, (actual, wanted) in compared.items()
@@ -330,7 +330,7 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
     return [*command, name or network]
 
 
-def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
+def _docker_error(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
     """Build an error from docker's stderr, falling back to ``otherwise`` and then to the exit status."""
     words, hint = done.stderr, ""
     if "plugin" in words and "not found" in words:

@@ -108,7 +108,11 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
         with tarfile.open(file, "w:gz") as archive:
             for host, texts in sorted(found.items()):
                 for name, text in sorted(texts.items()):
-                    _add(archive, f"meshd-report/{_plain(host)}/{_plain(name)}", text.encode())
+                    _add(
+                        archive,
+                        f"meshd-report/{_safe_file_name(host)}/{_safe_file_name(name)}",
+                        text.encode(),
+                    )
     except OSError as error:
         raise Failed(f"{file} cannot be written: {reason(error)}") from None
     size = file.stat().st_size
@@ -118,7 +122,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     )
 
 
-def _plain(name: str) -> str:
+def _safe_file_name(name: str) -> str:
     """Make a name that another host sent safe to use as one path component."""
     return name.replace("/", "_").strip(".") or "_"
 

@@ -8,7 +8,7 @@ import click
 from meshctl import batch
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound, WrongUsage
-from meshctl.group import Group, together
+from meshctl.group import Group, combine_options
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
@@ -55,7 +55,7 @@ ENDPOINTS = Listing(
 # The fields that the default table and --quiet use. Decoding only these speeds up long lists.
 PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state", "readiness")
 
-one_endpoint = together(
+one_endpoint = combine_options(
     click.argument("name", type=ENDPOINT, metavar="ID|NAME"),
     click.option("--network", type=NETWORK, help="Look for the endpoint only on this network."),
     click.option("--host", type=MEMBER, help="Look for the endpoint only on this host."),
@@ -83,12 +83,12 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 
 
 @endpoint.command()
-@batch.names("ids", ENDPOINT, metavar="ID|NAME...")
+@batch.names_argument("ids", ENDPOINT, metavar="ID|NAME...")
 @click.pass_context
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
     there = ctx.obj.client.get("endpoints")
-    batch.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
+    batch.for_each(ctx, ids, lambda wanted: find_endpoint(there, wanted), lines)
 
 
 @endpoint.command()
@@ -133,7 +133,7 @@ def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
 
 
 def _set_draining(client: Client, name: str, where: dict[str, str | None], action: str) -> dict[str, Any]:
-    id_ = named(client.get("endpoints", **where), name)["id"]
+    id_ = find_endpoint(client.get("endpoints", **where), name)["id"]
     found: dict[str, Any] = client.post("endpoints", action, id_)[1]
     if found["unconfirmed"]:
         warn(f"not yet confirmed by {first_few(found['unconfirmed'])} (meshctl members)")
@@ -158,7 +158,7 @@ def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str
         pause = min(1.5 * pause, LONGEST_PAUSE_S, left)
 
 
-def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
+def find_endpoint(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
     """Look up an endpoint by full id, then by name or alias, then by id prefix.
 
     Raises Failed if there is no match or more than one.

@@ -11,7 +11,7 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import CommandError, NotReady, Unreachable, WrongUsage
-from meshctl.listing import Choice, Column, Listing, Record
+from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation
 from meshctl.report import note
 from meshctl.table import escaped, moment, printable
@@ -23,7 +23,7 @@ RESTART_S = 60.0  # how long to wait for a daemon to restart
 AGAIN_S = 0.2
 
 
-def _when(event: Record) -> str:
+def _time_text(event: Record) -> str:
     return moment(event.get("time"), local=terminal.width() > 0)
 
 
@@ -33,7 +33,7 @@ def _details(event: Record) -> str:
 
 
 EVENTS = Listing(
-    Column("TIME", _when),
+    Column("TIME", _time_text),
     Column("KIND", "kind"),
     Column("HOST", "host"),
     Column("NETWORK", "network"),
@@ -47,7 +47,7 @@ EVENTS = Listing(
 @click.command()
 @EVENTS.options
 @click.option("--follow", "-f", is_flag=True, help="Keep running and print new events as they occur.")
-def events(invocation: Invocation, choice: Choice, follow: bool) -> None:
+def events(invocation: Invocation, choice: ListOptions, follow: bool) -> None:
     """Show the daemon's recent events, one per line.
 
     If the daemon stops during --follow, the command waits up to a minute for it to restart.
@@ -55,20 +55,22 @@ def events(invocation: Invocation, choice: Choice, follow: bool) -> None:
     if follow and choice.order:
         raise WrongUsage("--sort and --follow are mutually exclusive: events are printed as they happen")
     client = invocation.client
-    found = _followed(client) if follow else client.lines("events", follow=0)
+    found = _follow_events(client) if follow else client.lines("events", follow=0)
     for event in filter(choice.wanted, found) if follow else choice.select(found):
         invocation.emit(event, partial(choice.write or _line, [event]))
 
 
 def _line(found: list[Record]) -> list[str]:
-    return [f"{_when(event)}  {printable(event.get('kind'))}  {_details(event)}".rstrip() for event in found]
+    return [
+        f"{_time_text(event)}  {printable(event.get('kind'))}  {_details(event)}".rstrip() for event in found
+    ]
 
 
 def _short(value: object) -> object:
     return value[:SHORT_ID] if isinstance(value, str) and ID.fullmatch(value) else value
 
 
-def _followed(client: Client) -> Iterator[Record]:
+def _follow_events(client: Client) -> Iterator[Record]:
     """Yield events indefinitely, reconnecting when the stream ends.
 
     After a reconnect, the daemon replays its stored events; duplicates are skipped. Raises Unreachable if the

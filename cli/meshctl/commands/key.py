@@ -5,7 +5,7 @@ import os
 import click
 
 from meshctl import cutoff
-from meshctl.commands.lifecycle import handed_lines
+from meshctl.commands.lifecycle import handover_lines
 from meshctl.errors import Failed
 from meshctl.group import Group, repeatable
 from meshctl.listing import Column, Listing, Record
@@ -120,7 +120,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
         _show_roll(draft)
     # Only list the endpoints. Asking for the operator code below serves as the confirmation.
     cutoff.confirm(invocation, draft["id"], yes=True)
-    code = operators.asked_for(draft["operator"])
+    code = operators.read_code(draft["operator"])
     body = {
         "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),
         "leave_out": leave_out,
@@ -137,7 +137,9 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
             f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade "
             "meshd there, and check `meshctl members` for new hosts"
         )
-    invocation.emit(found, lambda: [f"host {printable(found.get('name'))} is expelled", *handed_lines(found)])
+    invocation.emit(
+        found, lambda: [f"host {printable(found.get('name'))} is expelled", *handover_lines(found)]
+    )
 
 
 def _show_roll(draft: Record) -> None:

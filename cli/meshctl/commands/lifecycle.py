@@ -95,7 +95,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
 
 
 def _leave_lines(found: dict[str, Any]) -> list[str]:
-    lines = [f"transferred: {_handed(each)}" for each in found.get("handed_on") or []]
+    lines = [f"transferred: {_handover_line(each)}" for each in found.get("handed_on") or []]
     if silent := found.get("unconfirmed"):
         lines.append(f"not confirmed by {first_few(silent)}: the other hosts will inform them")
     return [
@@ -105,7 +105,7 @@ def _leave_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def _handed(each: dict[str, Any]) -> str:
+def _handover_line(each: dict[str, Any]) -> str:
     return f"{printable(each.get('network'))}: {printable(each.get('block'))} -> {printable(each.get('to'))}"
 
 
@@ -128,16 +128,16 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
         cutoff.confirm(invocation, host, yes=yes, unless_alive=True)
     _, found = invocation.client.post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(
-        found, lambda: [f"host {printable(found.get('name'))} is forgotten", *handed_lines(found)]
+        found, lambda: [f"host {printable(found.get('name'))} is forgotten", *handover_lines(found)]
     )
 
 
-def handed_lines(found: dict[str, Any]) -> list[str]:
+def handover_lines(found: dict[str, Any]) -> list[str]:
     """Describe which hosts receive the address blocks of a forgotten or expelled host."""
     blocks = found.get("blocks") or []
     away = {printable(each.get("to")): printable(each["away"]) for each in blocks if each.get("away")}
     return [
-        *(f"transferred: {_handed(each)}" for each in blocks),
+        *(f"transferred: {_handover_line(each)}" for each in blocks),
         *(
             f"{name} has {state}: the address blocks transferred to it stay unused until it returns; "
             f"if it will never return: {forget_command(name)}"

@@ -142,7 +142,7 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
     address, port = listener
     folder = f"/{secrets.token_urlsafe(16)}/"
     try:
-        server = _Server(listener, lambda *args: _Exchange(client, folder, *args))
+        server = _Server(listener, lambda *args: _RequestHandler(client, folder, *args))
     except OSError as error:
         what = f"cannot listen on {address} port {port}: {reason(error)}"
         raise Failed(what, "--serve without an address picks a free port") from None
@@ -164,7 +164,7 @@ class _Server(socketserver.ThreadingTCPServer):
         super().__init__(listener, handler)
 
 
-class _Exchange(http.server.BaseHTTPRequestHandler):
+class _RequestHandler(http.server.BaseHTTPRequestHandler):
     """Handles one request. Methods other than GET are refused."""
 
     timeout = REQUEST_S
@@ -182,7 +182,7 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Respond with the page or with one part of its data."""
         folder, part = self.path[: len(self.folder)], self.path[len(self.folder) :]
-        if not names_address(self.headers.get("Host", "")):
+        if not is_literal_host(self.headers.get("Host", "")):
             self._answer(403, {"error": "open this page by an IP address or localhost"})
         elif not secrets.compare_digest(folder.encode(), self.folder.encode()):
             self._answer(404, {"error": "the URL is not the one that meshctl map printed"})
@@ -214,7 +214,7 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
         """Suppress request logging, so that the URL stays visible on the terminal."""
 
 
-def names_address(host: str) -> bool:
+def is_literal_host(host: str) -> bool:
     """Return whether a Host header contains an IP address or localhost.
 
     Other names are refused to prevent DNS rebinding, in which an attacker's site points its own name at this

@@ -131,7 +131,7 @@ def list_networks(invocation: Invocation) -> list[Record]:
 
 
 @network.command()
-@batch.names("names", NETWORK)
+@batch.names_argument("names", NETWORK)
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of networks, including their address blocks."""
@@ -154,7 +154,7 @@ def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
 
 
 @network.command()
-@batch.names("names", NETWORK)
+@batch.names_argument("names", NETWORK)
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove networks that have no endpoints.

@@ -138,7 +138,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
     for key in (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS):
         field = key.replace("-", "_")
         if field in request and request[field] != (value := found.get(field, actual.get(key, "not set"))):
-            yield f"its {key} is {_shown(value)}, not {_shown(request[field])}"
+            yield f"its {key} is {_value_text(value)}, not {_value_text(request[field])}"
 
 
 def _normalized(value: str) -> bool | set[str]:
@@ -146,7 +146,7 @@ def _normalized(value: str) -> bool | set[str]:
     return SWITCHES[value] if value in SWITCHES else {word.strip() for word in value.split(",")}
 
 
-def _shown(value: object) -> str:
+def _value_text(value: object) -> str:
     return ("yes" if value else "no") if isinstance(value, bool) else str(value)
 
 

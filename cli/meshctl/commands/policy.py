@@ -10,7 +10,7 @@ import click
 from meshctl import batch
 from meshctl.errors import EXIT_FAILED, WrongUsage
 from meshctl.group import Group
-from meshctl.listing import Choice, Column, Listing, Record
+from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, NETWORK, WORD, Name, once
 from meshctl.report import created, note, removed, warn
@@ -163,7 +163,7 @@ def list_entries(invocation: Invocation, network: str | None) -> list[Record]:
 
 
 @policy.command()
-@batch.names("ids", metavar="ID...")
+@batch.names_argument("ids", metavar="ID...")
 @click.pass_context
 def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Remove rules or isolations.
@@ -218,7 +218,7 @@ def _verdict_lines(found: Record) -> Iterator[str]:
 )
 @DENIED.options
 def denied(
-    invocation: Invocation, choice: Choice, network: str | None, suggest: bool, since: float | None
+    invocation: Invocation, choice: ListOptions, network: str | None, suggest: bool, since: float | None
 ) -> None:
     """List the flows that the policy denied, on all hosts.
 

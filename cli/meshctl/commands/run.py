@@ -20,7 +20,7 @@ from meshctl.namespaces.interface import loopback_up
 from meshctl.namespaces.netns import opened
 from meshctl.namespaces.process import Child, NotExecuted, signals_held, signals_raised
 from meshctl.params import NETWORK
-from meshctl.report import report, say
+from meshctl.report import print_error, report
 
 COMMAND_LINE = "meshctl.commands.run:argv"
 # How long meshctl delays a stop signal so that a service backend can finish its connections. This must be
@@ -106,7 +106,7 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
                     with opened(child.namespace) as namespace:
                         made = attach_to(client, namespace, network, wanted)
                     endpoint = made["id"]
-                    resolv_conf = resolver.inside(made["plumb"].get("name_server", ""))
+                    resolv_conf = resolver.container_resolv_conf(made["plumb"].get("name_server", ""))
                 held.enter_context(signals_held())
             except BaseException:
                 child.abandon()
@@ -152,4 +152,4 @@ def _detach(client: Client, endpoint: str) -> None:
         if endpoint:
             remove_endpoint(client, endpoint)
     except CommandError as error:
-        say(f"endpoint {endpoint} was not detached: {error.what}", error.hint)
+        print_error(f"endpoint {endpoint} was not detached: {error.what}", error.hint)

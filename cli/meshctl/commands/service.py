@@ -5,7 +5,7 @@ from typing import Any
 import click
 
 from meshctl import batch, checkoptions
-from meshctl.group import Group, repeatable, together
+from meshctl.group import Group, combine_options, repeatable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
@@ -37,7 +37,7 @@ AFFINITY = "Send all connections from one client address to the same backend."
 SPREAD = "Balance published ports over all backends, instead of preferring those on the host that is called."
 
 
-settings = together(  # shared by create and update
+settings = combine_options(  # shared by create and update
     click.option(
         "--select",
         "selector",
@@ -97,7 +97,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for key in ("https", "spread"):
         if not wanted[key]:
             del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
-    wanted["check"] = checkoptions.take(wanted) or ""
+    wanted["check"] = checkoptions.pop_check(wanted) or ""
     response = invocation.client.post("services", body=wanted)
     _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
@@ -111,7 +111,7 @@ def list_services(invocation: Invocation, network: str | None) -> list[Record]:
 
 
 @service.command()
-@batch.names("names", WORD)
+@batch.names_argument("names", WORD)
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of services, including their backends."""
@@ -134,7 +134,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     An option replaces the whole setting: to add a port, give --port for the existing ports too. --check and
     each --check-* option are separate settings.
     """
-    given["check"] = checkoptions.take(given, lambda: invocation.client.get("services", name)["check"])
+    given["check"] = checkoptions.pop_check(given, lambda: invocation.client.get("services", name)["check"])
     changes = {key: given[key] for key in SETTINGS if given[key] not in (None, ())}
     for option, key, empty in (
         ("select", "selector", ()),
@@ -154,7 +154,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
 
 
 @service.command()
-@batch.names("names", WORD)
+@batch.names_argument("names", WORD)
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove services. Their backends keep running.

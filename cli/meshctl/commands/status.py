@@ -8,7 +8,7 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.output import Invocation, forget_command
-from meshctl.table import coloured_state, measure, pairs, printable
+from meshctl.table import coloured_state, format_quantity, pairs, printable
 
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
@@ -28,10 +28,10 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     if dismiss:
         invocation.client.delete("replaced")
     found = invocation.client.get("status")
-    invocation.emit(found, lambda: _details(found) if verbose else _answer(invocation.client, found))
+    invocation.emit(found, lambda: _details(found) if verbose else _summary_lines(invocation.client, found))
 
 
-def _answer(client: Client, found: dict[str, Any]) -> list[str]:
+def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     host, cluster = found.get("host") or {}, found.get("cluster") or {}
     name = printable(host.get("name"))
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
@@ -40,7 +40,7 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
     figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
-    troubles = _troubles(client, found)
+    troubles = _problem_lines(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
     lines = [
@@ -56,7 +56,7 @@ def _rules(policy: dict[str, Any]) -> str:
     return f"rules are {age_s:.0f} s old" if policy.get("problem") else "rules are current"
 
 
-def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
+def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
     """Return one line per problem, with its category, description and remedy."""
     lines = []
     if not found.get("ready"):
@@ -136,5 +136,5 @@ def _offload(device: dict[str, Any]) -> str:
 
 
 def _lag(loop: dict[str, Any]) -> str:
-    last, worst = (measure(loop.get(key), "ms") or "-" for key in ("lag_ms", "lag_worst_ms"))
+    last, worst = (format_quantity(loop.get(key), "ms") or "-" for key in ("lag_ms", "lag_worst_ms"))
     return f"{last} late, at worst {worst} within a minute"

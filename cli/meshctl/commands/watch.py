@@ -13,7 +13,7 @@ import click
 
 from meshctl import terminal
 from meshctl.client import Client
-from meshctl.commands.endpoint import named
+from meshctl.commands.endpoint import find_endpoint
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.output import Invocation, write
@@ -69,7 +69,7 @@ def _device(client: Client, what: str) -> str:
     endpoints = client.get("endpoints")
     local = [each for each in endpoints if (NET / f"{ENDS}{each['id'][:8]}").exists()]
     replicas = [each for each in local if what in (each["name"], *each.get("aliases", ()))]
-    endpoint = named(replicas or endpoints, what)
+    endpoint = find_endpoint(replicas or endpoints, what)
     device = f"{ENDS}{endpoint['id'][:8]}"
     if not (NET / device).exists():
         raise Failed(
@@ -105,7 +105,7 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
     client = invocation.client
     before, at = _counters(), time.monotonic()
     for _ in range(times) if times else itertools.count():
-        if terminal.pressed("q", within_s=every):
+        if terminal.wait_for_key("q", within_s=every):
             return
         now, since = _counters(), time.monotonic() - at
         at += since
@@ -115,8 +115,8 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
         if invocation.output == "json":
             invocation.emit({"status": status, "endpoints": rates}, list)
         else:
-            lines = [*_head(status), *_rows(rates, shutil.get_terminal_size().lines - 4)]
-            write((CLEAR if terminal.shows(sys.stdout) else "") + "\n".join(map(escaped, lines)) + "\n")
+            lines = [*_header_lines(status), *_rows(rates, shutil.get_terminal_size().lines - 4)]
+            write((CLEAR if terminal.is_terminal(sys.stdout) else "") + "\n".join(map(escaped, lines)) + "\n")
 
 
 def _counters() -> Counters:
@@ -149,7 +149,7 @@ def _rates(endpoints: list[Record], before: Counters, now: Counters, since: floa
     return sorted(found, key=lambda each: each["in_bytes_s"] + each["out_bytes_s"], reverse=True)
 
 
-def _head(status: dict[str, Any]) -> list[str]:
+def _header_lines(status: dict[str, Any]) -> list[str]:
     cluster, kernel, loop = status["cluster"], status["kernel"], status["loop"]
     drift = "in sync" if kernel["in_sync"] else f"{kernel['missing']} missing, {kernel['stale']} stale"
     hosts = f"{cluster['alive']} hosts alive, {cluster['failed']} failed"

@@ -68,7 +68,7 @@ class Lab:
         try:
             lab._build(mtu)
             if not bare:
-                lab._form()
+                lab._form_cluster()
         except BaseException:
             lab.down()
             raise
@@ -100,14 +100,14 @@ class Lab:
             for tree in ("etc", "state", "run/plugins"):
                 (host.dir / tree).mkdir(parents=True)
             for tree in ("etc", "state", "run"):
-                daemon.give(host.dir / tree)
+                daemon.chown_to_daemon(host.dir / tree)
         wires.make_lan(self.id, len(self.hosts), mtu)
         for host in self.hosts:
             host.open()
         for host in self.hosts:
             host.wait_open()
 
-    def _form(self) -> None:
+    def _form_cluster(self) -> None:
         first, *others = self.hosts
         code = self._write_config(first, "init").get("operator_code", "")
         (self.dir / OPERATOR_CODE).write_text(code)
@@ -160,7 +160,7 @@ class Lab:
             self.dir.rmdir()  # this fails, and so keeps the directory, if it has files that are not the lab's
 
 
-def here() -> Host | None:
+def current_host() -> Host | None:
     """Return the lab host on which `meshctl lab exec` started this process, or None."""
     folder = os.environ.get(HOST_VARIABLE)
     return Lab.load(Path(folder).parent).host(Path(folder).name) if folder else None

@@ -34,7 +34,7 @@ exec "$@"
 """A shell script that sets up the daemon's mounts and then executes the daemon.
 
 Its arguments are three groups, separated by ``--``: pairs of source and mount point to bind-mount, the
-private directories to expose (from ``private_paths.words``), and the daemon's command line.
+private directories to expose (from ``private_paths.script_arguments``), and the daemon's command line.
 """
 
 PASSING = """
@@ -129,7 +129,7 @@ def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Pa
     return [
         *inside(keeper), "unshare", "--mount", "--propagation", "slave", "sh", "-euc", SCRIPT, "sh",
         *(str(word) for pair in (*hidden, *mounts.items()) for word in pair), "--",
-        *private_paths.words([Path(sys.base_prefix), code, *packages, host_dir]), "--",
+        *private_paths.script_arguments([Path(sys.base_prefix), code, *packages, host_dir]), "--",
         "setpriv", f"--reuid={LAB_UID}", f"--regid={LAB_UID}", "--clear-groups", "--no-new-privs",
         f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}", f"--bounding-set={capabilities}",
         str(python), "-P", "-m", "meshd", "--config", str(config),
@@ -174,7 +174,7 @@ def tail(log: Path, lines: int = 15, since: int = 0) -> str:
     return "\n".join(log.read_bytes()[since:].decode(errors="replace").splitlines()[-lines:])
 
 
-def give(path: Path) -> None:
+def chown_to_daemon(path: Path) -> None:
     """Make the daemon's user the owner of a directory and everything in it."""
     for name in (path, *path.rglob("*")):
         os.chown(name, LAB_UID, LAB_UID)

@@ -42,11 +42,11 @@ class Narrator:
         """Print a line at once."""
         write(f"{colour}{text}{PLAIN}\n" if colour and self.colours else f"{text}\n")
 
-    def saw(self, text: str) -> None:
+    def show_result(self, text: str) -> None:
         """Show a result."""
         self.say(f"   {text}")
 
-    def typed(self, line: str, host: str = "") -> None:
+    def show_command(self, line: str, host: str = "") -> None:
         """Show a line at a root prompt."""
         self.say(f"   {host}# {line}", DIM)
 
@@ -83,7 +83,7 @@ class Demo:
 
     def meshctl(self, host: Host, *args: str) -> Any:
         """Show and run a meshctl command."""
-        self.story.typed(shlex.join(["meshctl", *args]), host.name)
+        self.story.show_command(shlex.join(["meshctl", *args]), host.name)
         return host.json(*args)
 
     def attach(self, host: Host, network: str, name: str, *flags: str) -> None:
@@ -93,7 +93,7 @@ class Demo:
         endpoint = self.meshctl(host, "attach", network, "--netns", path, "--name", name, *flags)
         self.endpoints[name] = endpoint
         self.addresses[name] = [ip.partition("/")[0] for ip in endpoint["ips"]]
-        self.story.saw(f"{name}: {', '.join(endpoint['ips'])}, {endpoint['mac']}")
+        self.story.show_result(f"{name}: {', '.join(endpoint['ips'])}, {endpoint['mac']}")
 
     def ping_all(self, *names: str) -> None:
         """Ping each pair of containers in both directions, over IPv4 and IPv6. No packet may be lost."""
@@ -105,7 +105,7 @@ class Demo:
         mean = sum(result.mean_ms for result in results) / len(results)
         sent = sum(result.sent for result in results)
         ways = f"{len(pairs)} paths between {', '.join(names)}"
-        self.story.saw(f"{ways}: {sent} sent, 0 lost, mean {mean:.2f} ms")
+        self.story.show_result(f"{ways}: {sent} sent, 0 lost, mean {mean:.2f} ms")
 
     def expect_none_lost(self, result: Pings, where: str) -> None:
         """Raise Failed if a ping was lost."""
@@ -117,13 +117,15 @@ class Demo:
             host.wait_in_sync()
             expect(host.json("diff")["in_sync"], f"meshctl diff finds nothing on {host.name}")
         names = ", ".join(host.name for host in hosts)
-        self.story.saw(f"meshctl diff on {names}: nothing missing, nothing stale")
+        self.story.show_result(f"meshctl diff on {names}: nothing missing, nothing stale")
 
     def members(self) -> None:
         """Every host knows the other members."""
         found = self.meshctl(self.first, "members")
         for member in found:
-            self.story.saw(f"{member['name']}  {member['address']}:{member['port']}  {member['state']}")
+            self.story.show_result(
+                f"{member['name']}  {member['address']}:{member['port']}  {member['state']}"
+            )
         expect([m["state"] for m in found] == ["alive"] * 3, "three hosts alive")
 
     def overlay(self) -> None:
@@ -136,7 +138,9 @@ class Demo:
         began = time.monotonic()
         for host in self.lab.hosts:
             host.wait_rows(*(endpoint["mac"] for endpoint in self.endpoints.values()))
-        self.story.saw(f"every host's kernel has the FDB entries of all endpoints after {_ms_since(began)}")
+        self.story.show_result(
+            f"every host's kernel has the FDB entries of all endpoints after {_ms_since(began)}"
+        )
 
     def reach(self) -> None:
         """The endpoints reach each other as if they shared a switch, without losing the first packet."""
@@ -147,13 +151,13 @@ class Demo:
         """A process joins the network while it runs, and finds the other endpoints by name."""
         for name in self.containers:
             command = ("meshctl", "run", "blue", "--", "ping", "-c", "1", name)
-            self.story.typed(shlex.join(command), self.third.name)
+            self.story.show_command(shlex.join(command), self.third.name)
             done = self.third.run(*command)
             expect(done.returncode == 0, f"the process reaches {name}, but: {done.stdout}{done.stderr}")
-            self.story.saw(next(line for line in done.stdout.splitlines() if "bytes from" in line))
+            self.story.show_result(next(line for line in done.stdout.splitlines() if "bytes from" in line))
         names = {endpoint["name"] for endpoint in self.third.json("endpoint", "ls", "--network", "blue")}
         expect(names == set(self.containers), f"the processes' endpoints are removed, but found {names}")
-        self.story.saw(
+        self.story.show_result(
             f"the processes exited and their endpoints were removed; {', '.join(sorted(names))} remain"
         )
 
@@ -175,7 +179,7 @@ class Demo:
             self.expect_answers(*from_cache, "shop2")
             self.meshctl(self.third, "endpoint", "undrain", "shop1")
             servers["shop2"].close()
-            self.story.saw("shop2's server stops")
+            self.story.show_result("shop2's server stops")
             self.wait_for_backends(shop1="ready", shop2="unhealthy")
             self.expect_answers(*from_cache, "shop1")
             self.meshctl(self.first, "service", "rm", "shop")
@@ -189,7 +193,7 @@ class Demo:
 
         began, shown = time.monotonic(), ", ".join(f"{name} is {state}" for name, state in states.items())
         wait_for(shown, VERDICT_S, lambda: all(map(sees, self.lab.hosts)))
-        self.story.saw(f"after {_ms_since(began)}, on every host: {shown}")
+        self.story.show_result(f"after {_ms_since(began)}, on every host: {shown}")
         for host in self.lab.hosts:
             host.wait_in_sync()
 
@@ -201,7 +205,9 @@ class Demo:
             seen.keys() == {f"{name} {source}" for name in backends}, f"{backends} answer, not {dict(seen)}"
         )
         shares = ", ".join(f"{seen[f'{name} {source}']} by {name}" for name in backends)
-        self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; source address {source}")
+        self.story.show_result(
+            f"{caller} calls {target} {CALLS} times: answered {shares}; source address {source}"
+        )
 
     def policy(self) -> None:
         """The database is isolated: web reaches it, and cache does not."""
@@ -215,10 +221,10 @@ class Demo:
             )
             seen = tcp.call(self.containers["cache"], address, 5432, 1, DROPPED_S)
             expect([*seen] == ["error: timed out"], f"cache gets no answer from db, not {dict(seen)}")
-            self.story.saw(f"cache calls {address}:5432: no answer")
+            self.story.show_result(f"cache calls {address}:5432: no answer")
         flows = self.meshctl(self.third, "policy", "denied")
         expect([flow["from"] for flow in flows] == ["cache"], f"only cache was denied, not {flows}")
-        self.story.saw("{from} to {to}, {port}: {verdict} on {host}".format_map(flows[0]))
+        self.story.show_result("{from} to {to}, {port}: {verdict} on {host}".format_map(flows[0]))
         self.meshctl(self.first, "policy", "rm", *(entry["id"][:8] for entry in reversed(entries)))
 
     def bridge(self) -> None:
@@ -231,7 +237,7 @@ class Demo:
         for what, ip in (("the gateway", gateway), ("the outside", wires.address(wires.GATEWAY_NUMBER))):
             result = ping(self.containers["left"], ip, count=PINGS, every_ms=PING_EVERY_MS)
             self.expect_none_lost(result, f"from left to {what} {ip}")
-            self.story.saw(f"left to {what} {ip}: {result.sent} sent, 0 lost")
+            self.story.show_result(f"left to {what} {ip}: {result.sent} sent, 0 lost")
 
     def repair(self) -> None:
         """meshd restores kernel objects that are deleted by hand."""
@@ -256,14 +262,14 @@ class Demo:
             return sum(event["kind"] == "kernel-repaired" for event in self.first.events())
 
         before = repairs()
-        self.story.typed(shlex.join(command), self.first.name)
+        self.story.show_command(shlex.join(command), self.first.name)
         done = self.first.run(*command)
         expect(done.returncode == 0, f"{shlex.join(command)} succeeds: {done.stderr.strip()}")
         began = time.monotonic()
         wait_for(f"{what} is restored", REPAIR_S, is_back)
         took = _ms_since(began)
         wait_for(f"a kernel-repaired event for {what}", REPAIR_S, lambda: repairs() > before)
-        self.story.saw(f"{what} was restored after {took}, with a kernel-repaired event")
+        self.story.show_result(f"{what} was restored after {took}, with a kernel-repaired event")
 
     def crash(self) -> None:
         """host2's daemon is killed, detected as failed and restarted; traffic is not interrupted."""
@@ -273,17 +279,17 @@ class Demo:
             for ip in self.addresses["db"]
         ]
         try:
-            self.story.saw(f"web and cache now ping db every {PING_EVERY_MS} ms, over IPv4 and IPv6")
+            self.story.show_result(f"web and cache now ping db every {PING_EVERY_MS} ms, over IPv4 and IPv6")
             self.kill_and_start(self.second)
         finally:
             results = [each.result() for each in pings]
         for result in results:
             self.expect_none_lost(result, "during the crash")
-        self.story.saw(f"the pings to db: {sum(r.sent for r in results)} sent, 0 lost")
+        self.story.show_result(f"the pings to db: {sum(r.sent for r in results)} sent, 0 lost")
         kept = {e["name"]: e["ips"] for e in self.second.json("endpoint", "ls", "--network", "blue")}
         expected = self.endpoints["db"]["ips"]
         expect(kept["db"] == expected, f"db keeps {expected}, but it has {kept['db']}")
-        self.story.saw(f"db kept {', '.join(kept['db'])}")
+        self.story.show_result(f"db kept {', '.join(kept['db'])}")
 
     def kill_and_start(self, host: Host) -> None:
         """Kill a host's daemon, wait until another host notices, and start it again."""
@@ -292,20 +298,22 @@ class Demo:
             failed = [event for event in self.first.events() if event["kind"] == "member-failed"]
             return any(host.name in map(str, event.values()) for event in failed)
 
-        self.story.typed(f"kill -9 {host.pid}   # meshd on {host.name}", host.name)
+        self.story.show_command(f"kill -9 {host.pid}   # meshd on {host.name}", host.name)
         host.kill()
         began = time.monotonic()
         wait_for(f"{self.first.name} notices that {host.name}'s daemon is gone", VERDICT_S, noticed)
         took = time.monotonic() - began
-        self.story.saw(f"{self.first.name}: member-failed {host.name}, after {took:.1f} s")
-        self.story.typed("meshd --config /etc/meshd/meshd.toml", host.name)
+        self.story.show_result(f"{self.first.name}: member-failed {host.name}, after {took:.1f} s")
+        self.story.show_command("meshd --config /etc/meshd/meshd.toml", host.name)
         began = time.monotonic()
         host.start()
         ready = time.monotonic() - began
         for each in self.lab.hosts:
             each.wait_alive(3)
         took = time.monotonic() - began
-        self.story.saw(f"ready after {ready:.1f} s; after {took:.1f} s every host sees all three alive again")
+        self.story.show_result(
+            f"ready after {ready:.1f} s; after {took:.1f} s every host sees all three alive again"
+        )
         self.expect_in_sync(*self.lab.hosts)
 
     def expel(self) -> None:
@@ -322,7 +330,7 @@ class Demo:
             len(keys) == 1 and before not in keys,
             f"the remaining hosts share a key other than {before}, but they have {keys}",
         )
-        self.story.saw(
+        self.story.show_result(
             f"{names} have the key {keys.pop()} instead of {before}, and no FDB entry for cache ({mac})"
         )
         self.ping_all("web", "db")
@@ -330,13 +338,13 @@ class Demo:
 
     def down(self) -> None:
         """The lab is removed."""
-        self.story.typed("meshctl lab down")
+        self.story.show_command("meshctl lab down")
         namespaces = len(self.lab.hosts) + len(self.containers) + 1  # the extra one is the LAN's namespace
         self.lab.down()
         expect(self.lab.id not in wires.ip("netns", "list"), "no namespace is left")
         expect(not self.lab.dir.exists(), f"nothing is left in {self.lab.dir}")
         expect(not any(host.alive for host in self.lab.hosts), "no daemon is left")
-        self.story.saw(
+        self.story.show_result(
             f"{namespaces} namespaces and {self.lab.dir} were removed, and every daemon has stopped"
         )
 
@@ -348,14 +356,16 @@ STEPS = (
 )  # fmt: skip
 
 
-def tell(story: Narrator) -> None:
+def run_demo(story: Narrator) -> None:
     """Run all steps, and remove the lab in any case. Raises CommandError if a step fails."""
     with contextlib.ExitStack() as cleanup:
         with story.step("three hosts on this machine, each with a real meshd, become one cluster"):
-            story.typed("meshctl lab up --hosts 3   # meshctl init on host1, meshctl join on the others")
+            story.show_command(
+                "meshctl lab up --hosts 3   # meshctl init on host1, meshctl join on the others"
+            )
             lab = Lab.up(3, ROOT / f"demo-{secrets.token_hex(3)}")
             cleanup.callback(lab.down)
-            story.saw(f"network namespaces {', '.join(host.ns for host in lab.hosts)}")
+            story.show_result(f"network namespaces {', '.join(host.ns for host in lab.hosts)}")
         demo = Demo(story, lab)
         for act in STEPS:
             title = (act.__doc__ or act.__name__).removesuffix(".")
@@ -369,7 +379,7 @@ def main() -> int:
     began = time.monotonic()
     try:
         with signals_raised():
-            tell(story)
+            run_demo(story)
     except ReaderGone:  # as in `make demo | head`; the remaining steps did not run
         return EXIT_SIGNAL + signal.SIGPIPE
     except CommandError as error:

@@ -58,7 +58,7 @@ def check() -> None:
 
 def start(hosts: Sequence[Host]) -> None:
     """Start an engine on each host that has none. Raises Failed."""
-    starting = [host for host in hosts if not _answers(host)]
+    starting = [host for host in hosts if not _is_running(host)]
     for host in starting:
         script = _cgroup_mounts() + ENGINE
         alone = ("unshare", "--pid", "--fork", "--mount-proc", "--propagation", "slave")
@@ -92,7 +92,7 @@ def remove_cgroups(host: Host) -> None:
 
 def _wait_for_engine(host: Host) -> None:
     try:
-        wait_for(f"Docker answers on {host.name}", START_S, lambda: _answers(host))
+        wait_for(f"Docker answers on {host.name}", START_S, lambda: _is_running(host))
     except Failed as error:
         raise Failed(error.what, f"see {host.dir / 'docker.log'}; meshctl lab down removes the lab") from None
 
@@ -101,7 +101,7 @@ def _docker(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
     return host.run("docker", "--host", "unix:///run/docker.sock", *words)
 
 
-def _answers(host: Host) -> bool:
+def _is_running(host: Host) -> bool:
     return (
         host.run("test", "-S", "/run/docker.sock").returncode == 0
         and _docker(host, "version").returncode == 0

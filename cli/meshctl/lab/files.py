@@ -130,10 +130,11 @@ def mounts() -> list[Mount]:
     return found
 
 
-def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
+def start_keeper(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
     """Start a lab host's keeper, the process that sets up its mounts and holds its namespaces open.
 
-    ``folder`` contains the host's etc, state and run directories. Call ``ready`` to wait for the mounts.
+    ``folder`` contains the host's etc, state and run directories. Call ``wait_for_keeper`` to wait for the
+    mounts.
     """
     there = [mount for mount in mounts() if not mount.place.startswith("/run/netns")]
     own = [m.place for m in there if not m.place.startswith("/run/") and not OF_RUNTIMES.match(m.place)]
@@ -151,7 +152,7 @@ def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
     )  # fmt: skip
 
 
-def ready(keeper: subprocess.Popen[str]) -> None:
+def wait_for_keeper(keeper: subprocess.Popen[str]) -> None:
     """Wait until a lab host's keeper process has set up the mounts. Raises Failed with its error message."""
     assert keeper.stdout is not None and keeper.stderr is not None  # noqa: S101, PT018
     with keeper.stdout, keeper.stderr:

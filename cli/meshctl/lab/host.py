@@ -29,7 +29,7 @@ POLL_S, POLL_MAX_S = 0.02, 0.5  # Bounds of the polling interval, which is a ten
 OPERATOR_CODE = "operator-code"  # the file in the lab's directory that stores the operator code
 
 
-class Surroundings(Protocol):
+class LabSettings(Protocol):
     """The attributes of a lab that its hosts use."""
 
     id: str
@@ -60,7 +60,7 @@ class Host:
     ``name`` is host1 to hostN, ``ns`` is its network namespace, and ``address`` is its daemon's address.
     """
 
-    def __init__(self, lab: Surroundings, number: int) -> None:
+    def __init__(self, lab: LabSettings, number: int) -> None:
         self.lab = lab
         self.number = number
         self.name = f"host{number}"
@@ -90,13 +90,13 @@ class Host:
 
     def open(self) -> None:
         """Start setting up the host's file system. ``wait_open`` waits for the result."""
-        self._kept = files.keep(self.ns, self.name, self.dir)
+        self._kept = files.start_keeper(self.ns, self.name, self.dir)
         self._keeper.write(self._kept.pid)
 
     def wait_open(self) -> None:
         """Wait until the host's file system is ready. Raises Failed with the reason."""
         if self._kept is not None:
-            files.ready(self._kept)
+            files.wait_for_keeper(self._kept)
 
     def close(self) -> None:
         """Kill the host's processes, if any, which also releases its mounts."""
@@ -173,7 +173,7 @@ class Host:
         for table, keys in tables.items():
             settings.setdefault(table, {}).update(keys)
         path.write_text(toml(settings))
-        daemon.give(path.parent)
+        daemon.chown_to_daemon(path.parent)
 
     def begin(self, package: Path | None = None, manager: daemon.Manager | None = None) -> None:
         """Start the daemon without waiting for it. The arguments are passed to ``daemon.start``."""
@@ -181,7 +181,9 @@ class Host:
             raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
             self._process.wait()  # reaps the previous daemon, which has exited
-        daemon.give(self.dir / "etc")  # as the systemd unit does, let the daemon read files that root wrote
+        daemon.chown_to_daemon(
+            self.dir / "etc"
+        )  # as the systemd unit does, let the daemon read files that root wrote
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
         self._process = daemon.start(

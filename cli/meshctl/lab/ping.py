@@ -54,7 +54,7 @@ class Ping:
         self.to = to
         self._output = tempfile.TemporaryFile(mode="w+")  # noqa: SIM115  # a full pipe would stop the pings
         self._process = subprocess.Popen(
-            [*wires.within(namespace), "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
+            [*wires.netns_prefix(namespace), "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
         self._count, self._within_s = count, within_s

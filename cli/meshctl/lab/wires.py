@@ -60,7 +60,7 @@ def ip(*args: str) -> str:
     return _run(f"ip {' '.join(args)}", ["ip", *args])
 
 
-def within(namespace: str) -> list[str]:
+def netns_prefix(namespace: str) -> list[str]:
     """Return the argv prefix that runs a command in a network namespace.
 
     It takes half the time of `ip netns exec` or `ip -n`, which also create a mount namespace and mount /sys.
@@ -70,14 +70,14 @@ def within(namespace: str) -> list[str]:
 
 def batch(namespace: str, commands: Iterable[str]) -> None:
     """Run several ``ip`` commands in a namespace, in one process. Raises Failed with the error message."""
-    _run(f"ip -n {namespace}", [*within(namespace), "ip", "-batch", "-"], "\n".join(commands))
+    _run(f"ip -n {namespace}", [*netns_prefix(namespace), "ip", "-batch", "-"], "\n".join(commands))
 
 
 def set_sysctls(namespace: str, values: dict[str, str]) -> None:
     """Set a namespace's sysctls. The keys are paths relative to /proc/sys/net."""
     script = 'while [ $# -gt 1 ]; do echo "$2" >"/proc/sys/net/$1"; shift 2; done'
     pairs = [word for pair in values.items() for word in pair]
-    _run(f"sysctl in {namespace}", [*within(namespace), "sh", "-ec", script, "sh", *pairs])
+    _run(f"sysctl in {namespace}", [*netns_prefix(namespace), "sh", "-ec", script, "sh", *pairs])
 
 
 def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:

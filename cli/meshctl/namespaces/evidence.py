@@ -74,10 +74,10 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
             works = reply["answer"] == "answered" and reply["full"] is not False
             works &= not (reply.get("lost") or reply.get("ignored"))
             size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
-            stack.enter_context(probe.going_on(within, *at, size, udp=udp))
+            stack.enter_context(probe.probing(within, *at, size, udp=udp))
         if takes_surveys and any(entered.values()) and not works:
             with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
-                fields["inside"] = _survey(entered, source, target, port, udp=udp)
+                fields["inside"] = _inspect_containers(entered, source, target, port, udp=udp)
         if not works and (sockets := sockets_behind(ends, fields.get("inside", {}))):
             fields["inside"] = fields.get("inside", {}) | sockets
         yield fields
@@ -89,7 +89,9 @@ def sockets_behind(ends: Mapping[str, Any], inspected: Container[str] = ()) -> d
     for end in ends.get("behind", ()) if os.geteuid() == 0 else ():
         if end["id"] not in inspected:
             with probe.namespace_of(end) as within:
-                found |= _survey({end["id"]: within}, ends["source"], end, 0, udp=False, only_sockets=True)
+                found |= _inspect_containers(
+                    {end["id"]: within}, ends["source"], end, 0, udp=False, only_sockets=True
+                )
     return found
 
 
@@ -114,11 +116,11 @@ def name_looked_up(source: Mapping[str, str], name: str) -> Iterator[dict[str, A
         direct = answers.get(own) or within(partial(lookup.ask, own, name, kind))
         asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
         fields: dict[str, Any] = {"from": source["id"], "to": server, "lookup": asked}
-        with probe.repeated(within, partial(lookup.ask, server, name, kind, wait_s=0)):
+        with probe.repeating(within, partial(lookup.ask, server, name, kind, wait_s=0)):
             fails = (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown"
             if fails or ip_address(server).is_loopback:  # the survey finds a local forwarder's upstream
                 resolver = {"id": "", "ip": server}
-                fields["inside"] = _survey(
+                fields["inside"] = _inspect_containers(
                     {source["id"]: within}, source, resolver, lookup.DNS_PORT, udp=True, dns_name=name
                 )
             yield fields
@@ -136,7 +138,7 @@ def resolve(source: Mapping[str, str], name: str) -> Resolved | None:
 
     def work() -> Resolved:
         etc = lookup.configuration()
-        if etc and (pinned := lookup.pinned(etc, name)):
+        if etc and (pinned := lookup.hosts_file_addresses(etc, name)):
             return Resolved(pinned, pinned=True)
         for candidate in lookup.candidates(etc, name) if etc else [name]:
             answer = [*_ask_in_turn(source, etc, candidate).values()][-1]
@@ -172,7 +174,7 @@ def devices_checked_if_unreachable() -> Iterator[None]:
         broken = []
         with suppress(OSError), closing(plugin.netlink()) as sock:
             links = plugin.dump(sock, plugin.RTM_GETLINK, probe.IFINFOMSG_BYTES)
-            for head, attributes in plugin.entries(links, probe.IFINFOMSG_BYTES):
+            for head, attributes in plugin.parse_netlink_dump(links, probe.IFINFOMSG_BYTES):
                 name = attributes.get(plugin.IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
                 if (role := DEVICES.get(name[:2])) and re.fullmatch(r"m.[0-9a-f]{8}", name):
                     if not int.from_bytes(head[8:12], sys.byteorder) & plugin.IFF_UP:
@@ -193,13 +195,13 @@ def _probes_for_remote_source(
     """If the source is on another host, probe the target from here, using the source's address."""
     if not (bridge := ends.get("bridge")):
         return nullcontext()
-    return probe.going_on(
+    return probe.probing(
         lambda work: work(), ends["source"]["ip"], ends["target"]["ip"], port, bridge=bridge, udp=udp
     )
 
 
-def _survey(
-    entered: Mapping[str, probe.Within | None],
+def _inspect_containers(
+    entered: Mapping[str, probe.NamespaceRunner | None],
     source: Mapping[str, str],
     target: Mapping[str, str],
     port: int,

@@ -28,7 +28,7 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
     """
     plumb = endpoint["plumb"]
     with closing(plugin.netlink()) as host, closing(namespace.run(plugin.netlink)) as inside:
-        holder = _holder(plumb, namespace.path, host, inside)
+        holder = _socket_with_interface(plumb, namespace.path, host, inside)
         names = namespace.run(socket.if_nameindex)
         state = {
             "moved": holder is None,
@@ -45,10 +45,10 @@ def loopback_up() -> None:
     """Bring up the current namespace's loopback interface. Raises OSError."""
     up = IFINFOMSG.pack(LOOPBACK_IFINDEX, plugin.IFF_UP, plugin.IFF_UP)
     with closing(plugin.netlink()) as sock:
-        plugin.say(sock, plugin.message(RTM_NEWLINK, REQUEST_WITH_ACK, up))
+        plugin.send_netlink(sock, plugin.message(RTM_NEWLINK, REQUEST_WITH_ACK, up))
 
 
-def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
+def _socket_with_interface(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
     """Return ``host`` or ``inside``: the netlink socket of whichever namespace has the endpoint's interface.
 
     Returns None if the interface is already in the container under its final name. After a failed attach, the
@@ -56,7 +56,7 @@ def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
     """
     made, name = plumb["link"], plumb["ifname"]
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
-    for _, attributes in plugin.entries(plugin.link(inside, name.encode()), IFINFOMSG.size):
+    for _, attributes in plugin.parse_netlink_dump(plugin.link(inside, name.encode()), IFINFOMSG.size):
         if holder is host or attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") != plumb["mac"]:
             raise Failed(f"{path} already has an interface {name}", "choose another name with --ifname")
         return None
@@ -68,7 +68,9 @@ def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
 
 def _default_routes(inside: Any) -> list[dict[str, int]]:
     found = []
-    for head, attributes in plugin.entries(plugin.dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size):
+    for head, attributes in plugin.parse_netlink_dump(
+        plugin.dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size
+    ):
         family, *kind = RTMSG.unpack(head)
         if kind == [0, plugin.MAIN_TABLE, RTN_UNICAST]:
             ifindex, metric = (

@@ -63,9 +63,9 @@ def parse(reply: bytes, kind: int) -> Answer:
     with suppress(IndexError, ValueError):
         if reply[3] & 0xF not in (NOERROR, NXDOMAIN):
             return Answer("failed")
-        at, found = _past_name(reply, HEADER_BYTES) + 4, []
+        at, found = _skip_name(reply, HEADER_BYTES) + 4, []
         for _ in range(int.from_bytes(reply[6:8], "big")):
-            at = _past_name(reply, at) + 10  # skip the record's type, class, TTL and length fields
+            at = _skip_name(reply, at) + 10  # skip the record's type, class, TTL and length fields
             data = reply[at : at + int.from_bytes(reply[at - 2 : at], "big")]
             if int.from_bytes(reply[at - 10 : at - 8], "big") == kind:
                 found.append(str(ip_address(data)))
@@ -74,7 +74,7 @@ def parse(reply: bytes, kind: int) -> Answer:
     return Answer("failed")
 
 
-def _past_name(reply: bytes, at: int) -> int:
+def _skip_name(reply: bytes, at: int) -> int:
     while 0 < reply[at] < POINTER:
         at += 1 + reply[at]
     return at + (2 if reply[at] else 1)
@@ -113,7 +113,7 @@ def candidates(etc: str, name: str) -> list[str]:
     return [name, *searched] if name.count(".") >= ndots else [*searched, name]
 
 
-def pinned(etc: str, name: str) -> list[str]:
+def hosts_file_addresses(etc: str, name: str) -> list[str]:
     """Return the addresses that a container's hosts file gives for a name."""
     return [*filter(None, (_address(words[0]) for words in _lines(f"{etc}/hosts") if name in words[1:]))]
 

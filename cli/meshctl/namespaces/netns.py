@@ -98,7 +98,7 @@ def inside(fd: int, path: str, work: Callable[[], T]) -> T:
     if not errors:
         return results[0]
     if isinstance(errors[0], OSError):
-        raise refused(f"{path} cannot be entered", errors[0]) from None
+        raise syscall_error(f"{path} cannot be entered", errors[0]) from None
     raise errors[0]
 
 
@@ -107,7 +107,7 @@ def unshare() -> None:
     check(libc.unshare(CLONE_NEWNET))
 
 
-def refused(what: str, error: OSError) -> Failed:
+def syscall_error(what: str, error: OSError) -> Failed:
     """Build the error for a failed system call, with a hint if running as root would help."""
     hint = "run it as root" if isinstance(error, PermissionError) and os.geteuid() != 0 else ""
     return Failed(f"{what}: {reason(error)}", hint)
@@ -123,7 +123,7 @@ def _open(path: str) -> int:
     except (FileNotFoundError, ProcessLookupError):
         raise _missing(path) from None
     except OSError as error:
-        raise refused(f"{path} cannot be opened", error) from None
+        raise syscall_error(f"{path} cannot be opened", error) from None
     try:
         if os.fstat(looked).st_dev != os.stat(OWN).st_dev:  # all namespaces are on one file system, nsfs
             raise Failed(

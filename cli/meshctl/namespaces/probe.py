@@ -49,7 +49,7 @@ LAN_ALIAS = re.compile(rb"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})\0")
 IFLA_IFALIAS, IFINFOMSG_BYTES, IFADDRMSG_BYTES = 20, 16, 8
 
 
-class Within(Protocol):
+class NamespaceRunner(Protocol):
     """Runs a function inside a namespace."""
 
     def __call__(self, work: Callable[[], T], /) -> T:
@@ -58,7 +58,7 @@ class Within(Protocol):
 
 
 @contextmanager
-def namespace_of(end: Mapping[str, str]) -> Iterator[Within | None]:
+def namespace_of(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
     """Find the network namespace of the endpoint ``end``, and yield a function that runs code there.
 
     The current namespace is tried first. Yields None if no accessible namespace has the endpoint.
@@ -90,10 +90,12 @@ def _has_interface(end: Mapping[str, str]) -> bool:
     The MAC alone does not identify it, because an ipvlan shares its MAC with its parent and its siblings."""
     with closing(plugin.netlink()) as sock:
         links = plugin.dump(sock, plugin.RTM_GETLINK, IFINFOMSG_BYTES)
-        addresses = plugin.entries(plugin.dump(sock, plugin.RTM_GETADDR, IFADDRMSG_BYTES), IFADDRMSG_BYTES)
+        addresses = plugin.parse_netlink_dump(
+            plugin.dump(sock, plugin.RTM_GETADDR, IFADDRMSG_BYTES), IFADDRMSG_BYTES
+        )
     ip = plugin.packed_ip(end["ip"])
     holders = {head[4:8] for head, attributes in addresses if attributes.get(plugin.IFA_ADDRESS) == ip}
-    for head, attributes in plugin.entries(links, IFINFOMSG_BYTES):
+    for head, attributes in plugin.parse_netlink_dump(links, IFINFOMSG_BYTES):
         if marked := LAN_ALIAS.fullmatch(attributes.get(IFLA_IFALIAS, b"")):
             if marked["endpoint"].decode() == end["id"]:
                 return True
@@ -187,8 +189,15 @@ def source_for(address: str) -> str:
     return ""
 
 
-def going_on(
-    within: Within, source: str, target: str, port: int, size: int = 0, *, bridge: str = "", udp: bool = False
+def probing(
+    within: NamespaceRunner,
+    source: str,
+    target: str,
+    port: int,
+    size: int = 0,
+    *,
+    bridge: str = "",
+    udp: bool = False,
 ) -> AbstractContextManager[None]:
     """Send probes while the block runs, so that they can be traced. ``size`` is the pings' packet size.
 
@@ -196,12 +205,12 @@ def going_on(
     sends the probes on that bridge, with ``source`` as their source address.
     """
     if port:
-        return repeated(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
-    return repeated(within, lambda: _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge))
+        return repeating(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
+    return repeating(within, lambda: _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge))
 
 
 @contextmanager
-def repeated(within: Within, send: Callable[[], object]) -> Iterator[None]:
+def repeating(within: NamespaceRunner, send: Callable[[], object]) -> Iterator[None]:
     """Call ``send`` in a namespace again and again while the block runs."""
     over = threading.Event()
 

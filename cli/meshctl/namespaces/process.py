@@ -60,14 +60,14 @@ class Child:
         if self.pid == 0:
             os.close(result_read)
             os.close(go_write)  # so that the child reads EOF if the parent is killed
-            _be_child(self.argv, result_write, go_read, fresh=fresh)
+            _run_child(self.argv, result_write, go_read, fresh=fresh)
         os.close(result_write)
         os.close(go_read)
         self._result, self._go = result_read, go_write
         if code := self._errno():
             self.abandon()
             error = OSError(code, os.strerror(code))
-            raise netns.refused("a network namespace cannot be created", error)
+            raise netns.syscall_error("a network namespace cannot be created", error)
 
     @property
     def namespace(self) -> str:
@@ -98,7 +98,7 @@ class Child:
             if pid:
                 code = os.waitstatus_to_exitcode(status)
                 return code if code >= 0 else EXIT_SIGNAL - code
-            caught = signal.sigwaitinfo((*heeded(), signal.SIGCHLD))
+            caught = signal.sigwaitinfo((*forwarded_signals(), signal.SIGCHLD))
             if caught.si_signo != signal.SIGCHLD and caught.si_code != SI_KERNEL:
                 if before_stop is not None and caught.si_signo in STOPPING:
                     before_stop()
@@ -154,7 +154,7 @@ def signals_raised() -> Iterator[Interrupts]:
             yield handler
             return
     interrupts = Interrupts()
-    before = {number: signal.signal(number, interrupts) for number in heeded()}
+    before = {number: signal.signal(number, interrupts) for number in forwarded_signals()}
     try:
         yield interrupts
     finally:
@@ -162,7 +162,7 @@ def signals_raised() -> Iterator[Interrupts]:
             signal.signal(number, handler)
 
 
-def heeded() -> list[signal.Signals]:
+def forwarded_signals() -> list[signal.Signals]:
     """Return the signals in FORWARDED, except those inherited as ignored (like SIGHUP under nohup)."""
     return [number for number in FORWARDED if signal.getsignal(number) not in (signal.SIG_IGN, None)]
 
@@ -170,7 +170,7 @@ def heeded() -> list[signal.Signals]:
 @contextlib.contextmanager
 def signals_held() -> Iterator[None]:
     """Block signals so that Child.run can wait for them. Signals still pending at the end are discarded."""
-    held = (*heeded(), signal.SIGCHLD)
+    held = (*forwarded_signals(), signal.SIGCHLD)
     # If we inherited SIGCHLD as ignored, the kernel would reap the child before we get its exit status.
     child_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, held)
@@ -183,10 +183,10 @@ def signals_held() -> Iterator[None]:
         signal.signal(signal.SIGCHLD, child_handler)
 
 
-def _be_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn:
+def _run_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn:
     """In the forked child, set up the namespace, wait for the parent, and execute the command."""
     try:
-        for number in heeded():
+        for number in forwarded_signals():
             signal.signal(number, signal.SIG_DFL)
         if fresh:
             netns.unshare()

@@ -28,10 +28,10 @@ CLONE_NEWNS = 0x20000  # linux/sched.h
 MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000  # linux/mount.h
 
 
-def inside(first: str = "") -> str | None:
+def container_resolv_conf(first: str = "") -> str | None:
     """Return the command's resolv.conf, or None to keep the host's. ``first`` is a name server to prepend."""
     own = _read(RESOLV_CONF)
-    text = chosen(own, map(_read, BEHIND)) or own
+    text = reachable_resolv_conf(own, map(_read, BEHIND)) or own
     if first:
         text = f"nameserver {first}\n{text}"
     # Put mesh.internal first. Otherwise a wildcard DNS record in the host's domains would hide container
@@ -50,7 +50,7 @@ def search_domains() -> list[str]:
     return [each for each in found if each.strip(".")]
 
 
-def chosen(own: str, behind: Iterable[str]) -> str | None:
+def reachable_resolv_conf(own: str, behind: Iterable[str]) -> str | None:
     """Return a resolv.conf whose name servers a container can reach, or None if ``own`` is usable as it is.
 
     ``own`` is the text of the host's resolv.conf. ``behind`` holds the files in which local resolvers list

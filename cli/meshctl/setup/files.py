@@ -88,12 +88,12 @@ def write_token(keyring: Path, token: "Token") -> None:
     }
     try:
         for path, text in texts.items():
-            with _draft(path, text.encode(), 0o600) as draft:
+            with _temporary_file(path, text.encode(), 0o600) as draft:
                 _give_to_daemon(draft)
                 draft.rename(path)
         _sync(keyring.parent)
     except OSError as error:
-        raise not_written(keyring.parent, error, "--config-dir") from None
+        raise write_error(keyring.parent, error, "--config-dir") from None
 
 
 def toml(tables: dict[str, dict[str, Any]]) -> str:
@@ -122,7 +122,7 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
             _give_to_daemon(directory)
         for file in files:
             path = directory / file.name
-            with _draft(path, file.text.encode(), file.mode) as draft:
+            with _temporary_file(path, file.text.encode(), file.mode) as draft:
                 _give_to_daemon(draft)
                 os.link(draft, path)
             placed.append(path)
@@ -135,21 +135,21 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
                 directory.rmdir()
         if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) sets filename2
             raise Failed(f"{path} already exists; nothing was changed", EXISTS_HINT) from None
-        raise not_written(directory, error, "--config-dir") from None
+        raise write_error(directory, error, "--config-dir") from None
 
 
 def put(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> bool:
     """Replace a file atomically, and return whether it changed. ``owner`` is (uid, gid). Raises OSError."""
     if path.is_file() and stat.S_IMODE(path.stat().st_mode) == mode and path.read_bytes() == content:
         return False
-    with _draft(path, content, mode) as draft:
+    with _temporary_file(path, content, mode) as draft:
         if owner is not None:
             os.chown(draft, *owner)
         draft.rename(path)
     return True
 
 
-def not_written(path: Path, error: OSError, option: str) -> Failed:
+def write_error(path: Path, error: OSError, option: str) -> Failed:
     """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
     hint = f"run as root, or choose a writable directory with {option}"
     what = f"{path} cannot be written: {reason(error)}; nothing was changed"
@@ -157,7 +157,7 @@ def not_written(path: Path, error: OSError, option: str) -> Failed:
 
 
 @contextlib.contextmanager
-def _draft(path: Path, content: bytes, mode: int) -> Iterator[Path]:
+def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
     """Write and sync a temporary file next to ``path``. It is removed afterwards unless it was renamed."""
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:

@@ -100,7 +100,7 @@ def install(invocation: Invocation, root: Path) -> None:
     invocation.emit(document, lambda: lines)
 
 
-def texts() -> Path:
+def units_directory() -> Path:
     """Return the directory of the files to install: units/ in the package, or systemd/ in a checkout."""
     packed = Path(__file__).parents[1] / "units"
     return packed if packed.is_dir() else Path(__file__).parents[3] / "systemd"
@@ -121,7 +121,7 @@ def _check(scripts: Path, root: Path) -> None:
         what = f"{program} does not exist; nothing was changed"
         raise Failed(what, f"install the complete package with pip: {SOURCES}")
     needed = [program, *runnable.interpreter_files(), Path(__file__)]
-    if root == Path("/") and (obstacle := runnable.obstacle(*needed, sandboxed=systemd.runs())):
+    if root == Path("/") and (obstacle := runnable.obstacle(*needed, sandboxed=systemd.is_init_system())):
         raise Failed(
             f"the unit's user cannot run {program}; nothing was changed: {obstacle}",
             "use a Python (3.11 or later) and a directory that all users can read: "
@@ -143,7 +143,10 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             if path.is_symlink() and str(path.readlink()) == os.devnull:
                 continue
-            text = PROGRAM.sub(lambda line: line[1] + _word(scripts / line[2]), (texts() / name).read_text())
+            text = PROGRAM.sub(
+                lambda line: line[1] + _quote_for_unit(scripts / line[2]),
+                (units_directory() / name).read_text(),
+            )
             new |= files.put(path, text.encode(), 0o644)
             written.append(path)
         path = root / DOCKER_WANTS
@@ -162,7 +165,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
     return written, new
 
 
-def _word(program: Path) -> str:
+def _quote_for_unit(program: Path) -> str:
     """Quote a path for a unit's command line (systemd.service(5), "Command lines")."""
     text = str(program).replace("%", "%%")
     return text if PLAIN_WORD.fullmatch(text) else json.dumps(text, ensure_ascii=False)
@@ -170,7 +173,7 @@ def _word(program: Path) -> str:
 
 def _run_script(name: str) -> list[str]:
     """Run one of the shell scripts that the Debian package also uses, and return the lines that it prints."""
-    command = ["/bin/sh", str(texts() / name)]
+    command = ["/bin/sh", str(units_directory() / name)]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
@@ -182,12 +185,12 @@ def _apply() -> None:
     systemd.call("systemd-tmpfiles", "--create", *folders, "meshd.conf", hint=hint)
     settings = [f"/{place}" for place in (ACCEPT_RA, PLACES["90-meshd.conf"])]
     try:
-        systemd.call("/bin/sh", str(texts() / "apply-sysctl"), *settings, hint=hint)
+        systemd.call("/bin/sh", str(units_directory() / "apply-sysctl"), *settings, hint=hint)
     except CommandError as error:
         warn(f"{error.what}; meshctl status shows what is missing on this host")
     for line in _run_script("check-docker"):
         warn(line)
-    if systemd.runs():
+    if systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint=hint)
         systemd.call("systemctl", "restart", "systemd-modules-load.service", hint=hint)
         for manager in filter(systemd.is_active, MANAGERS):

@@ -13,7 +13,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.errors import Failed, NotReady, Unreachable, WrongUsage
-from meshctl.group import together
+from meshctl.group import combine_options
 from meshctl.output import Invocation
 from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
@@ -39,7 +39,7 @@ ADVERTISE_HELP = (
     "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
 )
 BIND_HELP = "Local address or interface for traffic to other hosts.  [default: chosen from the routing table]"
-host_options = together(  # shared by init and join
+host_options = combine_options(  # shared by init and join
     click.option("--name", type=HOST, help="This host's name.  [default: the hostname]"),
     click.option("--bind", type=BIND, help=BIND_HELP),
     click.option("--advertise", type=IP, help=ADVERTISE_HELP),
@@ -79,7 +79,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     if existing is not None and existing.first:
         existing.check(**own, port=port)
         started = start(config_dir)
-        text = encode(_token_again(invocation.client, existing))
+        text = encode(_existing_token(invocation.client, existing))
         note("this host has already created its cluster")
     else:
         chosen = of_first_host(own["bind"])
@@ -100,7 +100,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         if own["advertise"] is None:
             _warn_of_others(chosen, config_dir)
         text = encode(made)
-    document = {**_described(config_dir, started), "token": text, "join": f"meshctl join {text}"}
+    document = {**_json_result(config_dir, started), "token": text, "join": f"meshctl join {text}"}
     lines = ["on each additional host, as root:", f"  {document['join']}"]
     if code:
         document["operator_code"] = code
@@ -157,7 +157,7 @@ def join(
     with progress("waiting for another member"):
         seen = _wait_for_others(invocation.client, given, started, existing)
     lines = [f"joined: this host sees {first_few(seen)}"] if seen else []
-    document = {**_described(config_dir, started), "members": seen}
+    document = {**_json_result(config_dir, started), "members": seen}
     running = started or bool(existing and seen)
     invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])
 
@@ -172,7 +172,7 @@ def ula(entropy: bytes) -> str:
     return str(ipaddress.IPv6Network(((b"\xfd" + entropy).ljust(16, b"\0"), 48)))
 
 
-def _token_again(client: Client, existing: ExistingConfig) -> Token:
+def _existing_token(client: Client, existing: ExistingConfig) -> Token:
     """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
         answer = from_daemon(client.get("token"))
@@ -248,19 +248,19 @@ def start(directory: Path) -> bool:
     """
     if directory.absolute() != Path(CONFIG_DIR):
         return False
-    if systemd.runs():
+    if systemd.is_init_system():
         systemd.start()
         return True
-    from meshctl.lab.cluster import here  # imported late because it is rarely needed
+    from meshctl.lab.cluster import current_host  # imported late because it is rarely needed
 
-    if (host := here()) is None:
+    if (host := current_host()) is None:
         return False
     if not host.alive:
         host.start()
     return True
 
 
-def _described(directory: Path, started: bool) -> dict[str, Any]:
+def _json_result(directory: Path, started: bool) -> dict[str, Any]:
     """Return the JSON output shared by init and join. "start" is the command to run, or null if started."""
     config, keyring = (str(directory.absolute() / name) for name in ("meshd.toml", "keyring"))
     command = None if started else shlex.join(["meshd", "--config", config])

@@ -157,7 +157,7 @@ def store(access: Access, folder: Path) -> None:
     try:
         group = grp.getgrnam(GROUP).gr_gid
     except KeyError:
-        if systemd.runs():
+        if systemd.is_init_system():
             raise Failed(
                 f"the group {GROUP} does not exist; nothing was changed", "meshctl install"
             ) from None

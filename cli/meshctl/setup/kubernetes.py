@@ -78,7 +78,7 @@ def teardown(invocation: Invocation) -> None:
     """
     state = invocation.client.delete(*SWITCH)
     hint = "enforcement is off; fix this error, then run the command again"
-    if systemd.runs():
+    if systemd.is_init_system():
         systemd.call("systemctl", "stop", SOCKET_UNIT, SERVICE_UNIT, hint=hint)
     try:
         with contextlib.suppress(FileNotFoundError):
@@ -90,7 +90,7 @@ def teardown(invocation: Invocation) -> None:
 
 def _start_watcher(socket: Path) -> None:
     """Make the watcher available with the new files. The daemon's connection starts it. Raises Failed."""
-    if systemd.runs():
+    if systemd.is_init_system():
         hint = "the files are written; run meshctl install if the unit is missing, then this command again"
         systemd.call("systemctl", "start", SOCKET_UNIT, hint=hint)
         systemd.call("systemctl", "restart", SERVICE_UNIT, hint=hint)

@@ -33,7 +33,7 @@ def sign(code: str, text: str) -> str:
     return bytes.hex(_key(code).sign(bytes.fromhex(text)))
 
 
-def asked_for(operator: str) -> str:
+def read_code(operator: str) -> str:
     """Read the operator code from the environment, the terminal or standard input.
 
     Raises Failed if it does not match the public key ``operator``.

@@ -49,12 +49,12 @@ def of_first_host(bind: str | None) -> ChosenAddress:
             return ChosenAddress(bind, "", [])
         addresses = [each for each in addresses if not each.at.is_loopback]
         if bind is not None:
-            here = _on(bind, interfaces, addresses)
-            return ChosenAddress(_source(here, host, here[0].ifindex) or _first(here), bind, [])
-        offered = [each for each in addresses if each.stable and _leads_out(each.ifindex, interfaces)]
+            here = _addresses_on(bind, interfaces, addresses)
+            return ChosenAddress(_source(here, host, here[0].ifindex) or _preferred_address(here), bind, [])
+        offered = [each for each in addresses if each.stable and _can_reach_peers(each.ifindex, interfaces)]
         address = _source(addresses, host)
         if address is None and len({each.ifindex for each in offered}) == 1:
-            address = _source(offered, host, offered[0].ifindex) or _first(offered)
+            address = _source(offered, host, offered[0].ifindex) or _preferred_address(offered)
     shown = {each: f"{each.at.ip} ({interfaces[each.ifindex].name})" for each in addresses}
     if address is None:
         raise Failed(
@@ -101,7 +101,7 @@ def _check_family(bind: str, families: set[int], addresses: Sequence[Address], h
     ``families`` holds the IP versions of the members' addresses in the token.
     """
     if is_interface(bind):
-        own = {each.at.version for each in _on(bind, host.interfaces(), addresses)}
+        own = {each.at.version for each in _addresses_on(bind, host.interfaces(), addresses)}
     else:
         _check_own(bind, addresses)
         own = {ipaddress.ip_address(bind).version}
@@ -120,7 +120,9 @@ def _check_own(bind: str, addresses: Sequence[Address]) -> None:
         raise Failed(f"--bind {bind} is not an address of this host; nothing was changed", SHOW_ADDRESSES)
 
 
-def _on(name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Address]) -> list[Address]:
+def _addresses_on(
+    name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Address]
+) -> list[Address]:
     """Return the addresses of an interface and of its bridge or bond. Raises Failed if there are none."""
     indexes: list[int] = []
     index = next((index for index, each in interfaces.items() if name in (each.name, *each.altnames)), 0)
@@ -144,15 +146,17 @@ def _source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> 
         for found in addresses:
             if str(found.at.ip) == source:
                 network = (found.ifindex, found.at.network)
-                return _first([found, *(a for a in addresses if (a.ifindex, a.at.network) == network)])
+                return _preferred_address(
+                    [found, *(a for a in addresses if (a.ifindex, a.at.network) == network)]
+                )
     return None
 
 
-def _first(addresses: Sequence[Address]) -> str:
+def _preferred_address(addresses: Sequence[Address]) -> str:
     return str(next((each for each in addresses if each.stable), addresses[0]).at.ip)
 
 
-def _leads_out(index: int, interfaces: Mapping[int, Interface]) -> bool:
+def _can_reach_peers(index: int, interfaces: Mapping[int, Interface]) -> bool:
     """Return whether an interface can lead to other hosts. A bridge that connects only containers cannot."""
     interface = interfaces[index]
     bridged = {each.master for each in interfaces.values() if each.kind not in ("veth", "tun", "vxlan")}

@@ -21,8 +21,8 @@ cd /
 """A shell script fragment that hides each private directory, except for the subtrees that are needed.
 
 The fragment must run under `sh -e` in its own mount namespace. It consumes the script's arguments up to
-``--``, which the function ``words`` builds. It changes into each private directory before it mounts an empty
-tmpfs over it, because relative paths then still reach the original contents.
+``--``, which the function ``script_arguments`` builds. It changes into each private directory before it
+mounts an empty tmpfs over it, because relative paths then still reach the original contents.
 """
 
 
@@ -31,7 +31,7 @@ def reachable(path: Path) -> bool:
     return _open(path) and _outermost(path) is None
 
 
-def words(trees: Iterable[Path]) -> list[str]:
+def script_arguments(trees: Iterable[Path]) -> list[str]:
     """Build the arguments for the script ``SHOW`` that make ``trees`` accessible.
 
     For example, /root/venv gives ["/root", "/root/venv", "/"]: the private parent, its trees, an end marker.

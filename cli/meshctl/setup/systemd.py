@@ -16,7 +16,7 @@ LEAVING_S = 15.0
 CALL_S = 120.0  # timeout for a command; longer than systemd's default start timeout of 90 s
 
 
-def runs() -> bool:
+def is_init_system() -> bool:
     """Return whether systemd is this machine's init system."""
     return BOOTED.is_dir()
 
@@ -32,7 +32,7 @@ def is_active(unit: str) -> bool:
 
 def has_left() -> bool:
     """Return whether the daemon is stopped because this host left its cluster."""
-    return runs() and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _properties()
+    return is_init_system() and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _properties()
 
 
 def _properties() -> set[str]:
@@ -44,7 +44,7 @@ def wait_left() -> None:
     """Wait up to LEAVING_S for the daemon to exit after a leave. Returns at once if it is not running."""
     until = time.monotonic() + LEAVING_S
     while (
-        runs()
+        is_init_system()
         and time.monotonic() < until
         and not {"ActiveState=inactive", "ActiveState=failed"} & _properties()
     ):

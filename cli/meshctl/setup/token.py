@@ -67,7 +67,7 @@ def encode(token: Token) -> str:
     document: dict[str, Any] = {"seeds": token.seeds, "key": token.key}
     document |= {name: value for name in FURTHER if (value := getattr(token, name))}
     body = json.dumps(document, separators=(",", ":")).encode()
-    return PREFIX + base64.urlsafe_b64encode(body + _sum(body)).decode().rstrip("=")
+    return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
 def read(stream: TextIO) -> Token:
@@ -125,7 +125,7 @@ def _find(text: str) -> tuple[bytes, str]:
         if len(encoded) > TOKEN_MAX_CHARACTERS:
             break
         for read_as in (encoded, encoded.rstrip("_-")):  # chat programs may wrap the token in _underscores_
-            if read_as and (body := _unsealed(read_as)) is not None:
+            if read_as and (body := _decode_checked(read_as)) is not None:
                 return body, " ".join(words[at:])
     raise WrongUsage("the token is damaged: its checksum does not match", AGAIN)
 
@@ -146,7 +146,7 @@ def new_key(entropy: bytes) -> str:
     return f"{entropy[:2].hex()}:{base64.b64encode(entropy[2:]).decode()}"
 
 
-def _unsealed(encoded: str) -> bytes | None:
+def _decode_checked(encoded: str) -> bytes | None:
     """Decode base64url and return the data before the checksum, or None if the checksum is wrong."""
     try:
         raw = base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4))
@@ -154,7 +154,7 @@ def _unsealed(encoded: str) -> bytes | None:
         return None
     body, check = raw[:-CHECK_BYTES], raw[-CHECK_BYTES:]
     # Compare the re-encoded text too: base64 decoding ignores some bits of the last character.
-    whole = check == _sum(body) and base64.urlsafe_b64encode(raw).decode().rstrip("=") == encoded
+    whole = check == _checksum(body) and base64.urlsafe_b64encode(raw).decode().rstrip("=") == encoded
     return body if whole else None
 
 
@@ -185,5 +185,5 @@ def address_and_port(seed: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6A
     return ipaddress.IPv4Address(host), int(port)
 
 
-def _sum(body: bytes) -> bytes:
+def _checksum(body: bytes) -> bytes:
     return hashlib.sha256(body).digest()[:CHECK_BYTES]

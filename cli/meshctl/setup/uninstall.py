@@ -11,7 +11,7 @@ import click
 from meshctl import cutoff
 from meshctl.client import Client
 from meshctl.errors import CommandError, Failed, Unreachable, reason
-from meshctl.lab.cluster import here as lab_host
+from meshctl.lab.cluster import current_host as lab_host
 from meshctl.output import Invocation, forget_command
 from meshctl.report import warn
 from meshctl.setup import install, systemd
@@ -49,16 +49,16 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
         install.check_package(root, "apt remove meshd, or apt purge meshd")
     if here and purge:
         _confirm_purge(invocation, yes)
-    name = member(invocation.client) if here and purge else ""
+    name = name_if_member(invocation.client) if here and purge else ""
     if here:
         _stop()
     _remove(root, [install.DOCKER_WANTS])
     removed = _remove(root, (*install.PLACES.values(), install.ACCEPT_RA))
-    if here and systemd.runs():
+    if here and systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
     if purge:
         removed += _purge(root)
-    elif here and (left := _attached()):
+    elif here and (left := _count_attached()):
         warn(
             f"{left} endpoint(s) on this host stay connected for now, "
             "but meshd no longer repairs their networking"
@@ -70,7 +70,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
 
 
-def _attached() -> int:
+def _count_attached() -> int:
     """Count the endpoints' veth pairs, which needs no daemon."""
     return len(list(Path("/sys/class/net").glob("mh*")))
 
@@ -79,16 +79,16 @@ def _confirm_purge(invocation: Invocation, yes: bool) -> None:
     with contextlib.suppress(Unreachable):
         if cutoff.confirm(invocation, None, yes=yes):
             return
-    if count := _attached():
+    if count := _count_attached():
         warn(
             f"this disconnects {count} endpoint(s) on this host; "
             "they cannot be listed because meshd is not reachable"
         )
         if not yes:
-            cutoff.ask(invocation)
+            cutoff.ask_to_continue(invocation)
 
 
-def member(client: Client) -> str:
+def name_if_member(client: Client) -> str:
     """Return this host's name if its cluster has other live members. Return "" if not, or on any error."""
     try:
         rows = client.get("members")
@@ -101,7 +101,7 @@ def member(client: Client) -> str:
 
 def _stop() -> None:
     """Stop this host's daemon and its sockets. Raises Failed."""
-    if systemd.runs():
+    if systemd.is_init_system():
         units = [
             unit for unit in (*systemd.UNITS, *install.ON_DEMAND) if Path("/", install.PLACES[unit]).exists()
         ]
@@ -145,7 +145,7 @@ def _purge(root: Path) -> list[Path]:
     """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
         return _remove(root, STATE)
-    command = ["/bin/sh", str(install.texts() / "forget")]
+    command = ["/bin/sh", str(install.units_directory() / "forget")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     for line in done.stderr.splitlines():
         warn(line.removeprefix("meshd: warning: "))

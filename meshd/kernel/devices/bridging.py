@@ -20,7 +20,7 @@ IFF_LOOPBACK = 0x8
 SYSFS = Path("/sys/class/net")
 
 
-def described(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict[str, Any]:
+def nic_fields(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict[str, Any]:
     """Return the ``Nic`` fields that can be read from a device and from its bridge or bond (``master``)."""
     return {
         "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias,
@@ -37,19 +37,19 @@ class Bridging:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
 
-    def card(self, name: str) -> Nic:
+    def nic(self, name: str) -> Nic:
         """Read a device by its name or alternative name. Raises KernelError."""
         devices = {seen.ifindex: seen for seen in linkdump.read(self._netlink)}
         seen = linkdump.find(devices.values(), name)
         if seen is None:
             return Nic(name, missing=True)
         return Nic(
-            **described(seen, devices.get(seen.master)),
+            **nic_fields(seen, devices.get(seen.master)),
             ports=tuple(other.name for other in devices.values() if other.master == seen.ifindex),
             accept_ra=self._accepts_ra(seen.ifindex),
         )
 
-    def sharing(self, index: int) -> list[Upper]:
+    def macvlans_and_ipvlans(self, index: int) -> list[Upper]:
         """Return the macvlans and ipvlans on a NIC. While any exist, the NIC cannot join a bridge.
 
         Raises KernelError.
@@ -65,7 +65,7 @@ class Bridging:
         forwards, accept_ra = forwarding.device_settings(self._netlink).get(index, (0, 0))
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
-    def brief(self, name: str) -> Nic:
+    def read_nic_basics(self, name: str) -> Nic:
         """Read a device cheaply, without the ``Nic`` fields ``ports`` and ``accept_ra``.
 
         Raises KernelError.
@@ -74,7 +74,7 @@ class Bridging:
         if seen is None:
             return Nic(name, missing=True)
         master = linkdump.get(self._netlink, "", seen.master) if seen.master else None
-        return Nic(**described(seen, master))
+        return Nic(**nic_fields(seen, master))
 
     def device_configuration(self, index: int) -> DeviceConfiguration:
         """Read a device's addresses, routes, nexthops and permanent neighbours. Raises KernelError."""
@@ -84,8 +84,8 @@ class Bridging:
             packed=configuration.pack(things),
             count=len(own),
             fits=portmove.fits(things),
-            leased=tuple(configuration.leased(things)),
-            advertised=configuration.advertised(things),
+            leased=tuple(configuration.leased_addresses(things)),
+            advertised=configuration.needs_advertisements(things),
         )
 
     def join(self, move: Move) -> None:
@@ -93,14 +93,16 @@ class Bridging:
 
         Raises KernelError, whose message says whether anything could not be rolled back.
         """
-        card, bridge = self._device(move.card), linkdump.get(self._netlink, move.bridge)
-        if card is None or bridge is None:
-            missing = move.bridge if bridge is None else move.card
+        nic, bridge = self._device(move.nic), linkdump.get(self._netlink, move.bridge)
+        if nic is None or bridge is None:
+            missing = move.bridge if bridge is None else move.nic
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
-        had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
-        lost = [configuration.of(thing, Device(move.index, move.card), card) for thing in had if move.restore]
+        had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
+        lost = [
+            configuration.moved_to(thing, Device(move.index, move.nic), nic) for thing in had if move.restore
+        ]
         target = Device(bridge.ifindex, move.bridge)
-        portmove.join(self._netlink, card, target, move.mac, lost, queue=bridge.txqueuelen)
+        portmove.join(self._netlink, nic, target, move.mac, lost, queue=bridge.txqueuelen)
 
     def leave(self, move: Move) -> list[KernelError]:
         """Remove a NIC from a bridge, and give the NIC its addresses and routes back from the bridge.
@@ -109,21 +111,21 @@ class Bridging:
         that have disappeared since. If the kernel refuses a step, the remaining steps still run, and the
         result lists the error. Raises KernelError if the kernel cannot be queried.
         """
-        card, bridge = self._device(move.card), self._device(move.bridge)
-        if card is None:
+        nic, bridge = self._device(move.nic), self._device(move.bridge)
+        if nic is None:
             return []  # the NIC was unplugged, so there is nothing to configure
         theirs, before = configuration.unpack(move.others), configuration.unpack(move.before)
-        had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)
+        had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
         # The NIC gets back the addresses and routes that it brought to the bridge, unless another NIC brought
         # the same ones. The last NIC to leave also gets any that were added to the bridge later.
         mine = configuration.keys(configuration.without(had, theirs))
         gained = configuration.keys([] if move.others else configuration.without(now, before))
         moving = [thing for thing in now if configuration.key(thing) in mine | gained]
-        there = [*now, *configuration.read(self._netlink, card.number)]
+        there = [*now, *configuration.read(self._netlink, nic.number)]
         lost = configuration.without(had, there) if move.restore else []
-        source = Device(move.index, move.card)
-        return portmove.leave(self._netlink, card, bridge, move.mac, moving, lost, source)
+        source = Device(move.index, move.nic)
+        return portmove.leave(self._netlink, nic, bridge, move.mac, moving, lost, source)
 
     def _device(self, name: str) -> Device | None:
         seen = linkdump.get(self._netlink, name)

@@ -107,7 +107,7 @@ def _neighbours_on(link: netlink.Netlink, index: int, states: int) -> Iterator[f
 def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read a device's configuration, addresses first. Raises KernelError."""
     held = _dump(link, NEWADDR, IFADDRMSG.pack(0, 0, 0, 0, index))
-    found = [_thing(NEWADDR, head, said) for head, said in held if head[4] == index]
+    found = [_config_item(NEWADDR, head, said) for head, said in held if head[4] == index]
     for version in (socket.AF_INET, socket.AF_INET6):
         for head, said in _routes_on(link, version, index):
             found += _route(head, said, index)
@@ -115,11 +115,11 @@ def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
         selection = bytes(NHMSG.size) + frames.u32(NHA_OIF, index)
         for (family, _, protocol, _, flags), said in _dump(link, NEWNEXTHOP, selection):
             if said.get(NHA_OIF) == _U32.pack(index) and nexthops.NHA_FDB not in said:
-                found.append(_thing(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said))
+                found.append(_config_item(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said))
     for (family, _, _, flags, kind), said in _neighbours_on(link, index, NUD_PERMANENT):
         dst = said.get(NDA_DST, b"")
         if len(dst) in (4, 16) and not ipaddress.ip_address(dst).is_multicast:
-            found.append(_thing(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said))
+            found.append(_config_item(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said))
     return found
 
 
@@ -138,16 +138,16 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
             said = {**said, RTA_EXPIRES: _U32.pack(max(1, expires // CLOCK_TICKS_A_S))}
     if RTA_MULTIPATH not in said:
         if said.get(RTA_OIF) == _U32.pack(index):
-            yield _thing(NEWROUTE, head, said)
+            yield _config_item(NEWROUTE, head, said)
         return
     hops = list(_hops(said[RTA_MULTIPATH]))
     ours = [hop for hop in hops if hop[2] == index]
     # A multipath route is a single route in IPv4, but a separate route per next hop in IPv6.
     for some in [hops] if ours and family == socket.AF_INET else [[hop] for hop in ours]:
-        yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(some)})
+        yield _config_item(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(some)})
 
 
-def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
+def _config_item(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
     return ConfigItem(kind, head, tuple((at, said[at]) for at in _KEPT[kind] if at in said))
 
 
@@ -250,13 +250,13 @@ def put(things: Iterable[ConfigItem], source: Device, target: Device) -> list[by
     return [_put(thing, source, target) for thing in ordered(things)]
 
 
-def drop(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
+def delete_requests(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
     """Pack requests that remove addresses, routes and neighbours from a device, dependent ones first.
 
     Nexthop objects are skipped: adding a nexthop object to the new device has already removed it from the old
     device.
     """
-    return [_drop(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
+    return [_delete_request(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
 
 
 def _rank(thing: ConfigItem) -> int:
@@ -297,7 +297,7 @@ def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _join(attrs))
 
 
-def _drop(thing: ConfigItem, device: Device) -> bytes:
+def _delete_request(thing: ConfigItem, device: Device) -> bytes:
     if thing.kind == NEWADDR:
         family, prefix, _, scope, _ = thing.head
         attrs = {at: value for at, value in thing.attrs if at in (IFA_ADDRESS, IFA_LOCAL)}
@@ -332,7 +332,7 @@ def _join(attrs: dict[int, bytes]) -> bytes:
     return b"".join(frames.attribute(at, value) for at, value in attrs.items())
 
 
-def aged(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
+def with_elapsed_lifetime(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
     """Return ``things`` as they would be ``seconds`` later, with shorter lifetimes or expired."""
     kept = []
     for thing in things:
@@ -354,7 +354,7 @@ def aged(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
     return kept
 
 
-def leased(things: Iterable[ConfigItem]) -> list[str]:
+def leased_addresses(things: Iterable[ConfigItem]) -> list[str]:
     """Return, as text, the IPv4 addresses with a finite lifetime, which a DHCP client must renew."""
     v4 = [thing for thing in things if thing.kind == NEWADDR and thing.head[0] == socket.AF_INET]
     return [
@@ -364,7 +364,7 @@ def leased(things: Iterable[ConfigItem]) -> list[str]:
     ]
 
 
-def advertised(things: Iterable[ConfigItem]) -> bool:
+def needs_advertisements(things: Iterable[ConfigItem]) -> bool:
     """Return whether any route or address depends on continuing to receive router advertisements."""
     return any(
         thing.head[5] == hostroutes.RTPROT_RA if thing.kind == NEWROUTE else _is_autoconf(thing)
@@ -377,7 +377,7 @@ def _is_autoconf(address: ConfigItem) -> bool:
     return is_v6_address(address) and bool(frames.number(address.get(IFA_FLAGS)) & IFA_F_MANAGETEMPADDR)
 
 
-def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
+def moved_to(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
     """Return ``thing`` with its multipath next hops changed from the device ``source`` to ``target``.
 
     Anything other than a multipath route is returned unchanged.
@@ -399,7 +399,7 @@ def pack(things: Iterable[ConfigItem]) -> bytes:
 def unpack(data: bytes) -> list[ConfigItem]:
     """Decode the output of ``pack``."""
     return [
-        _thing(kind, head, said)
+        _config_item(kind, head, said)
         for kind, _, start, end in frames.split(data)
         if kind in _HEADS
         for head, said in frames.parse([data[start:end]], kind, _HEADS[kind])

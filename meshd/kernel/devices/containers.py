@@ -21,7 +21,7 @@ from meshd.kernel.netlink import netlink
 
 def container_device_name(seen: LinkInfo) -> str | None:
     """If a device is the macvlan or ipvlan of an endpoint in any cluster, return meshd's name for it."""
-    link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.marked(seen) else None
+    link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.is_marked(seen) else None
     return None if link is None else link.name
 
 
@@ -30,23 +30,23 @@ class ContainerDevices:
 
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
-        self._any = True
+        self._may_exist = True
         # Where the latest search of the containers found each device: meshd's name for the device ->
         # (namespace id, ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
-    def expected(self) -> None:
+    def note_created(self) -> None:
         """Note that a macvlan or ipvlan was created, so that the next search of containers is not skipped."""
-        self._any = True
+        self._may_exist = True
 
-    def look(self) -> list[LinkInfo]:
+    def search(self) -> list[LinkInfo]:
         """Search other namespaces for our endpoints' macvlan and ipvlan devices, and return those devices.
 
         The search costs one request per namespace. It is skipped if the last search found nothing and no
         device has been created since.
         """
         self.found = {}
-        if not self._any:
+        if not self._may_exist:
             return []
         container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
@@ -57,7 +57,7 @@ class ContainerDevices:
                 if seen.nsid == own:
                     self.found[name] = (nsid, seen.ifindex)
                     container_devices.append(seen)
-        self._any = bool(container_devices)
+        self._may_exist = bool(container_devices)
         return container_devices
 
     def delete(self, name: str) -> KernelError | None:
@@ -66,17 +66,17 @@ class ContainerDevices:
         The cached location (nsid and ifindex) is verified first, because after a namespace is destroyed the
         same numbers may refer to another container's device.
         """
-        self._any = True
-        if not self._is_still(name):
-            self.look()
+        self._may_exist = True
+        if not self._is_at_last_location(name):
+            self.search()
         where = self.found.pop(name, None)
         if where is None:
             return None
         nsid, index = where
-        (error,) = self._netlink.transact([lanlinks.delete_there(index, nsid)])
+        (error,) = self._netlink.transact([lanlinks.delete_in_namespace(index, nsid)])
         if error is None:
             return None
-        self.look()  # check whether the device still exists, perhaps at another nsid or ifindex
+        self.search()  # check whether the device still exists, perhaps at another nsid or ifindex
         return error if name in self.found else None
 
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:
@@ -88,7 +88,7 @@ class ContainerDevices:
         nsid = nsids.of_process(self._netlink, pid)
         ends = linkdump.read(self._netlink, linkdump.dump_request("veth"))
         there = [end for end in ends if end.elsewhere and end.nsid == nsid and end.alias.startswith(head)]
-        others = self._netlink.get([lanlinks.get_there(end.peer, nsid) for end in there])
+        others = self._netlink.get([lanlinks.get_in_namespace(end.peer, nsid) for end in there])
         return [
             end.name
             for end, other in zip(there, others, strict=True)
@@ -105,7 +105,7 @@ class ContainerDevices:
         devices = linkdump.read(self._netlink)
         here = {seen.name: seen for seen in devices if seen.name in ends}
         away = [seen for seen in here.values() if seen.elsewhere]
-        answers = self._netlink.get([lanlinks.get_there(seen.peer, seen.nsid) for seen in away])
+        answers = self._netlink.get([lanlinks.get_in_namespace(seen.peer, seen.nsid) for seen in away])
         gone = {
             seen.name
             for seen, answer in zip(away, answers, strict=True)
@@ -113,17 +113,17 @@ class ContainerDevices:
         }
         missing = ends.keys() - here.keys()
         if any(ends[name] for name in missing):
-            self.look()
+            self.search()
         indices = {0, *(seen.ifindex for seen in devices)}
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
-    def where(self, name: str) -> tuple[int, int] | None:
+    def location_of(self, name: str) -> tuple[int, int] | None:
         """Return the (nsid, ifindex) at which the latest search found a device, or None if it has left."""
-        return self.found[name] if self._is_still(name) else None
+        return self.found[name] if self._is_at_last_location(name) else None
 
-    def _is_still(self, name: str) -> bool:
+    def _is_at_last_location(self, name: str) -> bool:
         if name not in self.found:
             return False
         nsid, index = self.found[name]
-        (answer,) = self._netlink.get([lanlinks.get_there(index, nsid)])
+        (answer,) = self._netlink.get([lanlinks.get_in_namespace(index, nsid)])
         return isinstance(answer, bytes) and container_device_name(linkdump.parse(answer)) == name

@@ -96,7 +96,7 @@ def parse_route(destination: str, gateway: str | None, metric: int | None = None
     return Route(prefix, via.packed if via else None, metric)
 
 
-def seen(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
+def parse_state(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     """Parse the raw netlink answers that were collected inside a container.
 
     ``link`` answers the lookup of the interface being attached, and is empty if that interface is missing.
@@ -145,17 +145,19 @@ def plumb(
         steps.append(Step(True, "", _link(0, linkwrite.NO_LINK_LOCAL), _INDEX_OF_LINK, optional=True))
     steps += [_address(ifname, ip, prefix) for ip, prefix in addrs]
     steps.append(Step(True, f"{ifname} cannot be brought up", _link(IFF_UP, b""), _INDEX_OF_LINK))
-    steps.append(Step(True, "lo cannot be brought up", _link(IFF_UP, linkwrite.named("lo"))))
+    steps.append(Step(True, "lo cannot be brought up", _link(IFF_UP, linkwrite.name_attribute("lo"))))
     return steps + [_route(ifname, route) for route in routes]
 
 
 def set_mtu(ifname: str, mtu: int) -> Step:
     """Return the step that sets the MTU of an interface that is already in the container."""
-    message = _link(0, linkwrite.named(ifname) + linkwrite.sized(mtu))
+    message = _link(0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu))
     return Step(True, f"{ifname} cannot have an MTU of {mtu}", message)
 
 
-def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int, int]) -> list[Step]:
+def rate_limit_steps(
+    host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int, int]
+) -> list[Step]:
     """Return the steps that rate-limit a container's ingress (on the host end) and egress (inside).
 
     Each limit is (bit/s, burst in bits). A rate of 0 means no limit.
@@ -181,7 +183,9 @@ def _link(flags: int, more: bytes) -> bytes:
 
 def _move(what: str, ifname: str, mtu: int) -> Step:
     """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
-    message = _link(0, linkwrite.named(ifname) + linkwrite.sized(mtu) + frames.u32(IFLA_NET_NS_FD, 0))
+    message = _link(
+        0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu) + frames.u32(IFLA_NET_NS_FD, 0)
+    )
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
 
 
@@ -192,7 +196,7 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
 
-def ways_out(
+def source_routing_steps(
     ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: ContainerState, *, always: bool = False
 ) -> list[Step]:
     """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
@@ -205,7 +209,7 @@ def ways_out(
         some = [way for way in ways if way.version == version]
         if len(some) > 1 or always or not _is_way_out(version, routes, there):
             for way in some:
-                steps += _way(way, ifname, there)
+                steps += _source_route_steps(way, ifname, there)
     return steps
 
 
@@ -223,7 +227,7 @@ def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) ->
     return bool(defaults) and min(defaults)[1]
 
 
-def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
+def _source_route_steps(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
     """Yield the steps that fill one interface's source-routing table and replace its routing rules."""
     index = 0
     if way.ifname != ifname:

@@ -68,9 +68,9 @@ class Lan:
         try:
             self._make(device.name, device.kind, new, device.alias, up=False)
         except KernelError as error:
-            raise self._explained(device, error) from None
+            raise self._explain_conflict(device, error) from None
 
-    def _explained(self, device: ContainerDevice, error: KernelError) -> KernelError:
+    def _explain_conflict(self, device: ContainerDevice, error: KernelError) -> KernelError:
         """Improve an error by naming the conflicting device on the same parent, if there is one."""
         if error.errno == errno.EBUSY:
             kinds = uppers.IPVLANS if device.kind == "macvlan" else uppers.MACVLANS
@@ -133,25 +133,25 @@ class Lan:
 
         Addresses with a permanent neighbour entry are not probed, but returned with their MACs.
         """
-        return conflict.ask(self._netlink, index, ips)
+        return conflict.probe(self._netlink, index, ips)
 
     def answers(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
         """Map each probed address that has answered ARP or NDP so far to its MAC. Raises KernelError."""
-        return conflict.answers(self._netlink, index, ips)
+        return conflict.probe_answers(self._netlink, index, ips)
 
     def forget(self, index: int, ips: Sequence[bytes]) -> None:
         """Delete the neighbour entries that probing for address conflicts created. Raises KernelError."""
         conflict.forget(self._netlink, index, ips)
 
     def _make(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:
-        messages = [new, *(lanlinks.settle(name, alias, inet6=inet6) for inet6 in (False, True))]
+        messages = [new, *(lanlinks.set_alias(name, alias, inet6=inet6) for inet6 in (False, True))]
         if up:
-            messages.append(linkwrite.change(linkwrite.named(name), up=True))
-        self._container_devices.expected()
+            messages.append(linkwrite.change(linkwrite.name_attribute(name), up=True))
+        self._container_devices.note_created()
         answers = self._netlink.transact(messages)
         if answers[2] is not None and answers[2].errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             answers[2] = None  # this kernel has no IPv6, so ignore its refusal of the IPv6 setting
-        refused = failures.first(answers)
+        refused = failures.first_error(answers)
         if refused is None:
             (found,) = self._netlink.get([linkdump.get_request(name)])
             if isinstance(found, bytes):
@@ -161,4 +161,4 @@ class Lan:
             self._netlink.transact([linkwrite.delete(name)])
         elif refused.errno == errno.EOPNOTSUPP and not self.supports(kind):
             raise missing_feature(kind)
-        raise failures.about(f"{kind} device {name}", refused)
+        raise failures.with_context(f"{kind} device {name}", refused)

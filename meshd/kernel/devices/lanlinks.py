@@ -7,7 +7,14 @@ therefore given a MAC.
 import struct
 
 from meshd.kernel.devices import linkdump
-from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL, change, in_mode, marked, named, new_device
+from meshd.kernel.devices.linkwrite import (
+    NO_LINK_LOCAL,
+    alias_attribute,
+    change,
+    mode_attribute,
+    name_attribute,
+    new_device,
+)
 from meshd.kernel.netlink import frames
 
 IFLA_TARGET_NETNSID = 46
@@ -17,7 +24,7 @@ ETH_P_8021Q = b"\x81\x00"
 
 def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int, mac: bytes | None) -> bytes:
     """Pack a request that creates an endpoint's device on the ifindex ``parent``. ``mtu`` is in bytes."""
-    return new_device(name, kind, in_mode(kind, mode), mtu=mtu, mac=mac, parent=parent)
+    return new_device(name, kind, mode_attribute(kind, mode), mtu=mtu, mac=mac, parent=parent)
 
 
 def new_vlan(name: str, parent: int, number: int) -> bytes:
@@ -31,19 +38,19 @@ def vlan_id(seen: linkdump.LinkInfo) -> int | None:
     return frames.number(seen.data.get(IFLA_VLAN_ID)) if tagged else None
 
 
-def settle(name: str, alias: str, *, inet6: bool) -> bytes:
+def set_alias(name: str, alias: str, *, inet6: bool) -> bytes:
     """Pack a request that sets the alias that marks a device as ours.
 
     If ``inet6`` is true, the request also stops the kernel from generating an IPv6 link-local address.
     """
-    return change(named(name) + marked(alias) + (NO_LINK_LOCAL if inet6 else b""))
+    return change(name_attribute(name) + alias_attribute(alias) + (NO_LINK_LOCAL if inet6 else b""))
 
 
-def delete_there(index: int, nsid: int) -> bytes:
+def delete_in_namespace(index: int, nsid: int) -> bytes:
     """Pack the deletion of a device in another namespace."""
     return change(frames.s32(IFLA_TARGET_NETNSID, nsid), index, kind=linkdump.RTM_DELLINK)
 
 
-def get_there(index: int, nsid: int) -> bytes:
+def get_in_namespace(index: int, nsid: int) -> bytes:
     """Pack a lookup of one device in another namespace. If ``index`` is 0, it asks for all devices there."""
     return change(frames.s32(IFLA_TARGET_NETNSID, nsid), index, kind=linkdump.RTM_GETLINK)

@@ -104,7 +104,7 @@ class LinkInfo(NamedTuple):
         """Return whether the device is up and the kernel has registered its carrier (netif_oper_up)."""
         return bool(self.flags & IFF_RUNNING)
 
-    def knob(self, number_: int) -> int:
+    def ipv4_setting(self, number_: int) -> int:
         """Return one of the device's IPV4_DEVCONF_* settings, or 0 if the kernel does not report it."""
         return frames.number(self.inet[4 * number_ - 4 : 4 * number_])
 
@@ -123,7 +123,7 @@ class LinkInfo(NamedTuple):
     @property
     def localnet(self) -> bool:
         """Return whether this is a bridge or a --host-access device that has route_localnet on."""
-        on = self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
+        on = self.ipv4_setting(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
         return on and (self.kind == "bridge" or self.name.startswith(names.HOST))
 
 
@@ -164,10 +164,10 @@ def parse(message: bytes) -> LinkInfo:
     return parse_body(message[frames.HEADER_BYTES :])
 
 
-def parse_body(said: bytes) -> LinkInfo:
+def parse_body(attrs: bytes) -> LinkInfo:
     """Read one RTM_NEWLINK message without its netlink header."""
-    _, hardware, index, flags, _ = IFINFOMSG.unpack_from(said)
-    found = frames.attributes(said, IFINFOMSG.size)
+    _, hardware, index, flags, _ = IFINFOMSG.unpack_from(attrs)
+    found = frames.attributes(attrs, IFINFOMSG.size)
     info = frames.within(found, IFLA_LINKINFO)
     families = frames.within(found, IFLA_AF_SPEC)
     port = info.get(IFLA_INFO_SLAVE_DATA) if frames.text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
@@ -224,7 +224,7 @@ def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes
     return index, frames.within(frames.attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
 
 
-def marked(seen: LinkInfo) -> bool:
+def is_marked(seen: LinkInfo) -> bool:
     """Return whether a device's alias shows that meshd created it, for any cluster."""
     return seen.alias.startswith(f"{names.MARK}:")
 
@@ -264,9 +264,9 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         port=port,
         vxlan=seen.vxlan if seen.kind == "vxlan" else None,
         up=seen.up,
-        narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
-        accept_local=all(seen.knob(at) == value for at, value in ACCEPT_LOCAL.items()),
-        quiet=all(seen.knob(at) == value for at, value in QUIET.items()),
+        narrow=all(seen.ipv4_setting(at) == value for at, value in NARROW.items()),
+        accept_local=all(seen.ipv4_setting(at) == value for at, value in ACCEPT_LOCAL.items()),
+        quiet=all(seen.ipv4_setting(at) == value for at, value in QUIET.items()),
         parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
         mode=seen.mode or None,
         localnet=seen.localnet,

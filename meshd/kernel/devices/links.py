@@ -19,7 +19,7 @@ from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
-from meshd.plan.changes.devices import differing, why_remake
+from meshd.plan.changes.devices import differing_fields, why_recreate
 from meshd.plan.host.parents import mode_conflict
 from meshd.plan.objects import Link
 
@@ -44,10 +44,12 @@ class PeerSpec(NamedTuple):
 class Links:
     """Manages the devices of one namespace, through one request socket."""
 
-    def __init__(self, link: netlink.Netlink, echoes: OwnEvents, container_devices: ContainerDevices) -> None:
+    def __init__(
+        self, link: netlink.Netlink, own_events: OwnEvents, container_devices: ContainerDevices
+    ) -> None:
         self._netlink = link
         self._container_devices = container_devices
-        self._echoes = echoes
+        self._own_events = own_events
         # A kernel without IPv6 refuses IPv6 attributes. Check on lo, which every namespace has.
         self._inet6 = any(seen.inet6 for seen in self._get(["lo"]).values())
 
@@ -59,7 +61,7 @@ class Links:
         found = {name: self._netlink.index_of(name) for name in wanted if name in there}
         known = {name: index for name, index in found.items() if index is not None}
         unsure = [name for name in wanted if name not in known]
-        return known | {name: linkdump.index_of(answer) for name, answer in self._ask(unsure).items()}
+        return known | {name: linkdump.index_of(answer) for name, answer in self._look_up(unsure).items()}
 
     def passes(self, port: str, bridge: str) -> bool:
         """Return whether a bridge and its port are ready to forward frames.
@@ -85,10 +87,10 @@ class Links:
         Raises KernelError.
         """
         found = {}
-        for name, answer in self._ask(ports).items():
-            said = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
+        for name, answer in self._look_up(ports).items():
+            attrs = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
             found[name] = (
-                said.get(IFLA_CARRIER) == b"\0" and frames.number(said.get(IFLA_CARRIER_UP_COUNT)) > 0
+                attrs.get(IFLA_CARRIER) == b"\0" and frames.number(attrs.get(IFLA_CARRIER_UP_COUNT)) > 0
             )
         return found
 
@@ -105,7 +107,7 @@ class Links:
         far_ends = [link for link in links if link.master is None and link.peer]
         errors: dict[Link, KernelError | None] = {}
         for turn in filter(None, (bridges, ports, far_ends)):
-            errors.update(self._ensure_turn(turn, peers or {}))
+            errors.update(self._ensure_independent(turn, peers or {}))
         return [errors.get(link) for link in links]
 
     def delete(self, wanted: Sequence[str]) -> list[KernelError | None]:
@@ -118,17 +120,17 @@ class Links:
             if seen is None:
                 if name.startswith(names.CONTAINER_DEVICE):
                     outcome[i] = self._container_devices.delete(name)
-            elif linkdump.marked(seen):
-                self._echoes.device(name, None)
+            elif linkdump.is_marked(seen):
+                self._own_events.device(name, None)
                 doomed[i] = seen.ifindex
             else:
                 outcome[i] = failures.name_taken(name)
-        for i, error in zip(doomed, self._delete_numbered([*doomed.values()]), strict=True):
+        for i, error in zip(doomed, self._delete_by_index([*doomed.values()]), strict=True):
             if error is not None and error.errno != errno.ENODEV:
-                outcome[i] = _about(wanted[i], error)
+                outcome[i] = _device_error(wanted[i], error)
         return outcome
 
-    def _delete_numbered(self, indices: Sequence[int]) -> list[KernelError | None]:
+    def _delete_by_index(self, indices: Sequence[int]) -> list[KernelError | None]:
         """Delete devices by ifindex, several per request.
 
         If a request fails, its devices are deleted one by one, to find out each device's error.
@@ -140,7 +142,7 @@ class Links:
                 # Deleting a device group deletes all its members, so pick a random group number that no other
                 # device is likely to have.
                 group = secrets.randbits(31) | 1 << 30
-                member = linkwrite.in_group(group)
+                member = linkwrite.group_attribute(group)
                 together = [linkwrite.change(member, index) for index in some]
                 together.append(linkwrite.change(member, kind=linkdump.RTM_DELLINK))
                 if not any(self._netlink.transact(together)):
@@ -157,20 +159,22 @@ class Links:
         found = self._get([old, new])
         if old not in found:
             return failures.no_device(old)
-        if not linkdump.marked(found[old]):
+        if not linkdump.is_marked(found[old]):
             return failures.name_taken(old)
         if new in found:
-            ours = linkdump.marked(found[new])
-            return _about(new, KernelError("", errno=errno.EEXIST)) if ours else failures.name_taken(new)
+            ours = linkdump.is_marked(found[new])
+            return (
+                _device_error(new, KernelError("", errno=errno.EEXIST)) if ours else failures.name_taken(new)
+            )
         index = found[old].ifindex
-        named = linkwrite.change(linkwrite.named(new), index)
+        named = linkwrite.change(linkwrite.name_attribute(new), index)
         (error,) = self._netlink.transact([named])
         if error is not None and error.errno == errno.EBUSY:
             down, up = (linkwrite.change(b"", index, up=up) for up in (False, True))
-            error = failures.first(self._netlink.transact([down, named, up]))
-        return None if error is None else _about(new, error)
+            error = failures.first_error(self._netlink.transact([down, named, up]))
+        return None if error is None else _device_error(new, error)
 
-    def _ensure_turn(
+    def _ensure_independent(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec]
     ) -> Iterator[tuple[Link, KernelError | None]]:
         """Create or adjust devices that do not depend on each other. Yield (device, error or None).
@@ -187,26 +191,26 @@ class Links:
             lower = parent.ifindex if parent else 0
             error = self._obstacle(link, seen, master, parent)
             if error is None and spec is None:
-                error = _objection(link, seen, lower)
+                error = _why_unusable(link, seen, lower)
             if error is not None:
                 yield link, error
-            elif seen is None or not _is_right(link, seen, master):
-                self._echoes.device(link.name, link)
+            elif seen is None or not _is_up_to_date(link, seen, master):
+                self._own_events.device(link.name, link)
                 todo.append((link, master, self._requests(link, seen, master, lower, spec)))
-        sends = _sends(requests for _, _, requests in todo)
+        sends = _batches(requests for _, _, requests in todo)
         answers = iter([answer for some in sends for answer in self._netlink.transact(some)])
         for link, master, requests in todo:
             own = [*islice(answers, len(requests))]
             if link.name in found:
-                if refused := failures.first(own):
-                    yield link, _about(link.name, refused)
+                if refused := failures.first_error(own):
+                    yield link, _device_error(link.name, refused)
                 continue
-            error = self._made(link.name, own)
+            error = self._finish_creation(link.name, own)
             if error is not None and link.vxlan is not None and error.errno in _UNKNOWN_ATTRIBUTE:
                 # Linux before 5.1 may refuse VXLAN's don't-fragment setting, so retry without it. The kernel
                 # then limits the packet size by the path MTU of the underlay route.
                 again = linkwrite.create(link, master, inet6=self._inet6, df=False)
-                error = self._made(link.name, self._netlink.transact(again))
+                error = self._finish_creation(link.name, self._netlink.transact(again))
             yield link, error
 
     def _obstacle(
@@ -231,22 +235,25 @@ class Links:
             return linkwrite.create_pair(link, master, *spec, inet6=self._inet6)
         if link.peer:
             pair = linkwrite.create_pair(link, master, link.peer, b"", link.mtu, inet6=self._inet6)
-            return [*pair, linkwrite.change(linkwrite.named(link.peer) + linkwrite.marked(link.alias))]
+            return [
+                *pair,
+                linkwrite.change(linkwrite.name_attribute(link.peer) + linkwrite.alias_attribute(link.alias)),
+            ]
         return linkwrite.create(link, master, inet6=self._inet6, parent=parent)
 
-    def _made(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
+    def _finish_creation(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
         """Return the first error in setting up a new device, or None. After an error, delete the device."""
-        refused = failures.first(answers)
+        refused = failures.first_error(answers)
         if refused is None:
             return None
         if answers[0] is None:
             self._netlink.transact([linkwrite.delete(name)])
-        return _about(name, refused)
+        return _device_error(name, refused)
 
     def _get(self, wanted: Sequence[str]) -> dict[str, LinkInfo]:
-        return {name: linkdump.parse(answer) for name, answer in self._ask(wanted).items()}
+        return {name: linkdump.parse(answer) for name, answer in self._look_up(wanted).items()}
 
-    def _ask(self, wanted: Sequence[str]) -> dict[str, bytes]:
+    def _look_up(self, wanted: Sequence[str]) -> dict[str, bytes]:
         distinct = list(dict.fromkeys(wanted))
         found: dict[str, bytes] = {}
         answers = self._netlink.get([*map(linkdump.get_request, distinct)])
@@ -254,11 +261,11 @@ class Links:
             if isinstance(answer, bytes):
                 found[name] = answer
             elif answer.errno != errno.ENODEV:
-                raise _about(name, answer)
+                raise _device_error(name, answer)
         return found
 
 
-def _sends(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
+def _batches(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     """Group netlink requests into batches, keeping all requests for one device in the same batch.
 
     Each batch is one system call, which the kernel completes even if the daemon is killed. So a device is
@@ -275,7 +282,7 @@ def _sends(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     yield send
 
 
-def _objection(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | None:
+def _why_unusable(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | None:
     """Return the reason why a device can be neither created nor adjusted, or None.
 
     ``parent`` is the ifindex of the parent interface that the device should have.
@@ -283,19 +290,21 @@ def _objection(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | 
     if seen is None:
         made_here = link.kind != "veth" or (link.peer and link.master)
         return None if made_here else failures.no_device(link.name)
-    if not linkdump.marked(seen):
+    if not linkdump.is_marked(seen):
         return failures.name_taken(link.name)
     have = linkdump.to_link(seen, None, link.parent if seen.peer == parent else "another device")
-    why = f"kind is {seen.kind or 'none'}, should be {link.kind}" if have is None else why_remake(link, have)
+    why = (
+        f"kind is {seen.kind or 'none'}, should be {link.kind}" if have is None else why_recreate(link, have)
+    )
     if not why:
         return None
     return KernelError(f"device {link.name} must be recreated", errno=errno.EEXIST, words=why)
 
 
-def _is_right(link: Link, seen: LinkInfo, master: int) -> bool:
+def _is_up_to_date(link: Link, seen: LinkInfo, master: int) -> bool:
     have = linkdump.to_link(seen, link.master, link.parent)
-    return have is not None and seen.master == master and not differing(link, have)
+    return have is not None and seen.master == master and not differing_fields(link, have)
 
 
-def _about(name: str, error: KernelError) -> KernelError:
-    return failures.about(f"device {name}", error)
+def _device_error(name: str, error: KernelError) -> KernelError:
+    return failures.with_context(f"device {name}", error)

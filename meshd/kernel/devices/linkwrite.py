@@ -51,7 +51,7 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     new = new_device(
         link.name, link.kind, _data(link, df), mtu=mtu, mac=link.mac, master=master, parent=parent
     )
-    messages = [new, *_settle(link, 0, inet6)]
+    messages = [new, *_configure_and_set_up(link, 0, inet6)]
     return [*messages, localnet(link.name, on=True)] if link.localnet else messages
 
 
@@ -63,14 +63,14 @@ def create_pair(
     If ``pid`` is given, the other end (``peer``) is created in that process's namespace. That is ten times as
     fast as moving it there afterwards.
     """
-    other = named(peer) + sized(peer_mtu)
+    other = name_attribute(peer) + mtu_attribute(peer_mtu)
     if pid:
         other += frames.u32(IFLA_NET_NS_PID, pid)
     if peer_mac:
         other += frames.attribute(linkdump.IFLA_ADDRESS, peer_mac)
     data = frames.attribute(VETH_INFO_PEER, linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + other)
     new = new_device(link.name, "veth", data, mtu=link.mtu, mac=link.mac, master=master)
-    return [new, *_settle(link, 0, inet6)]
+    return [new, *_configure_and_set_up(link, 0, inet6)]
 
 
 def new_device(
@@ -89,11 +89,11 @@ def new_device(
     value. ``master`` and ``parent`` are ifindexes, or 0 for none.
     """
     more = frames.u32(linkdump.IFLA_LINK, parent) if parent else b""
-    more += sized(mtu) if mtu else b""
+    more += mtu_attribute(mtu) if mtu else b""
     more += b"" if mac is None else frames.attribute(linkdump.IFLA_ADDRESS, mac)
     more += frames.attribute(linkdump.IFLA_LINKINFO, _info(kind, data))
     more += frames.u32(linkdump.IFLA_MASTER, master) if master else b""
-    return change(named(name) + more, flags=frames.CREATE | frames.EXCL)
+    return change(name_attribute(name) + more, flags=frames.CREATE | frames.EXCL)
 
 
 def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> list[bytes]:
@@ -112,8 +112,8 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
         # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down in the same request, because
         # the kernel would otherwise give the device a link-local address.
-        messages.append(change(sized(link.mtu), seen.ifindex, up=False))
-    messages += _settle(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
+        messages.append(change(mtu_attribute(link.mtu), seen.ifindex, up=False))
+    messages += _configure_and_set_up(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     if link.localnet != seen.localnet:
         messages.append(localnet(link.name, on=link.localnet))
     return messages
@@ -142,10 +142,10 @@ def change(
 
 def delete(name: str = "", index: int = 0) -> bytes:
     """Pack the deletion of a device by name, or by ifindex if the name is ""."""
-    return change(named(name) if name else b"", index, kind=linkdump.RTM_DELLINK)
+    return change(name_attribute(name) if name else b"", index, kind=linkdump.RTM_DELLINK)
 
 
-def in_group(group: int) -> bytes:
+def group_attribute(group: int) -> bytes:
     """Encode a device group number, by which several devices can be deleted together.
 
     Deleting a device is slow, because the kernel waits until nothing uses the device. When one request
@@ -154,36 +154,40 @@ def in_group(group: int) -> bytes:
     return frames.u32(IFLA_GROUP, group)
 
 
-def named(name: str) -> bytes:
+def name_attribute(name: str) -> bytes:
     """Encode a device's name."""
     return frames.string(linkdump.IFLA_IFNAME, name)
 
 
-def sized(mtu: int) -> bytes:
+def mtu_attribute(mtu: int) -> bytes:
     """Encode an MTU in bytes."""
     return frames.u32(linkdump.IFLA_MTU, mtu)
 
 
-def marked(alias: str) -> bytes:
+def alias_attribute(alias: str) -> bytes:
     """Encode the alias that marks a device as ours."""
     return frames.string(linkdump.IFLA_IFALIAS, alias)
 
 
-def in_mode(kind: str, mode: str) -> bytes:
+def mode_attribute(kind: str, mode: str) -> bytes:
     """Encode the mode of a macvlan or ipvlan, as the ``data`` of ``new_device``."""
     if kind == "macvlan":
         return frames.u32(linkdump.IFLA_MODE, linkdump.MACVLAN_MODES[mode])
     return frames.attribute(linkdump.IFLA_MODE, struct.pack("=H", linkdump.IPVLAN_MODES[mode]))
 
 
-def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
+def _configure_and_set_up(link: Link, index: int, inet6: bool) -> list[bytes]:
     """Pack the requests that configure a device and set it up.
 
     The requests identify the device by the ifindex ``index``, or by name if ``index`` is 0.
     """
-    name = b"" if index else named(link.name)
+    name = b"" if index else name_attribute(link.name)
     inet6 = inet6 and (not link.mtu or link.mtu >= MTU_MIN_V6)
-    more = (sized(link.mtu) if link.mtu else b"") + marked(link.alias) + (NO_LINK_LOCAL if inet6 else b"")
+    more = (
+        (mtu_attribute(link.mtu) if link.mtu else b"")
+        + alias_attribute(link.alias)
+        + (NO_LINK_LOCAL if inet6 else b"")
+    )
     info = _bridge(netfilter=link.netfilter) if link.kind == "bridge" else b""
     if link.port is not None and link.master is not None:
         info += _port(link.port)
@@ -219,7 +223,7 @@ def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
     """Pack a request that sets a device's IPv4 sysctls, because the daemon cannot write to /proc/sys."""
     values = b"".join(frames.u32(at, value) for at, value in knobs.items())
     inet = frames.attribute(linkdump.AF_INET, frames.attribute(linkdump.IFLA_INET_CONF, values))
-    return change(named(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
+    return change(name_attribute(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
 
 
 def _data(link: Link, df: bool) -> bytes:
@@ -229,7 +233,7 @@ def _data(link: Link, df: bool) -> bytes:
         no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:
-        return in_mode(link.kind, link.mode)
+        return mode_attribute(link.kind, link.mode)
     return b"" if link.vxlan is None else _vxlan(link.vxlan, df)
 
 

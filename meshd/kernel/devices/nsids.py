@@ -29,7 +29,7 @@ def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
     Return [] if that namespace was just destroyed, or belongs to another user namespace.
     """
     try:
-        return linkdump.read(link, lanlinks.get_there(0, nsid))
+        return linkdump.read(link, lanlinks.get_in_namespace(0, nsid))
     except KernelError:
         return []
 

@@ -9,7 +9,7 @@ from typing import Literal
 from meshd import shell
 from meshd.errors import Conflict, Unavailable
 from meshd.kernel.devices import lanlinks, linkdump
-from meshd.kernel.devices.bridging import described
+from meshd.kernel.devices.bridging import nic_fields
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.plan.host.parents import Parent
@@ -41,7 +41,7 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
     seen = devices[index]
     held = [one for one in addresses.read(link) if one.ifindex == index and one.ip]
     return Parent(
-        **described(seen, devices.get(seen.master)),
+        **nic_fields(seen, devices.get(seen.master)),
         promiscuous=bool(seen.flags & IFF_PROMISC),
         addresses=tuple(_text(one) for one in held),
         stable=tuple(_text(one) for one in held if one.scope == addresses.SCOPE_GLOBAL and one.lasting),

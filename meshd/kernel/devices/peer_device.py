@@ -16,7 +16,7 @@ def read(link: netlink.Netlink, port: str) -> PeerDevice | None:
 
 def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> PeerDevice | None:
     """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
-    (answer,) = link.get([lanlinks.get_there(index, nsid)])
+    (answer,) = link.get([lanlinks.get_in_namespace(index, nsid)])
     if isinstance(answer, KernelError):
         return None
     there = linkdump.parse(answer)

@@ -44,7 +44,7 @@ _Step = tuple[bytes, tuple[int, ...], str]
 
 def join(
     link: netlink.Netlink,
-    card: Device,
+    nic: Device,
     bridge: Device,
     mac: bytes,
     lost: Sequence[ConfigItem] = (),
@@ -58,36 +58,36 @@ def join(
 
     On failure, rolls the change back and raises KernelError, which names anything that could not be restored.
     """
-    before = configuration.read(link, card.number)
+    before = configuration.read(link, nic.number)
     on_bridge = configuration.read(link, bridge.number)
     again = configuration.without(lost, [*before, *on_bridge])
     later = [thing for thing in before if configuration.is_v6_address(thing)]
     steps = [
         _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
-        _link(card, f"{card.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)),
+        _link(nic, f"{nic.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)),
         *_start(bridge, queue),
-        *_puts([*before, *again], card, bridge),
-        *_drops([thing for thing in before if thing not in later], card),
+        *_add_steps([*before, *again], nic, bridge),
+        *_delete_steps([thing for thing in before if thing not in later], nic),
     ]
-    steps += _warm(link, card, bridge, len(steps))
-    refused = _carry_out(link, steps)
+    steps += _copy_neighbours(link, nic, bridge, len(steps))
+    refused = _run_steps(link, steps)
     if not refused:
         _wait_for(link, later, bridge)
-        refused = _carry_out(link, _drops(later, card))
-    left = [item for item in configuration.read(link, card.number) if not configuration.is_link_local(item)]
+        refused = _run_steps(link, _delete_steps(later, nic))
+    left = [item for item in configuration.read(link, nic.number) if not configuration.is_link_local(item)]
     if not refused and not left:
         return before
-    why = refused[0] if refused else KernelError(f"{card.name} still has {_told(left)}")
-    problems = _carry_out(link, _puts(before, card, card))
-    _wait_for(link, later, card)
+    why = refused[0] if refused else KernelError(f"{nic.name} still has {_items_text(left)}")
+    problems = _run_steps(link, _add_steps(before, nic, nic))
+    _wait_for(link, later, nic)
     added = configuration.without(configuration.read(link, bridge.number), on_bridge)
-    problems += _carry_out(link, [*_drops(added, bridge), _standalone(card)])
-    raise _undone(why, card, before, configuration.read(link, card.number), problems)
+    problems += _run_steps(link, [*_delete_steps(added, bridge), _standalone(nic)])
+    raise _rollback_error(why, nic, before, configuration.read(link, nic.number), problems)
 
 
 def leave(
     link: netlink.Netlink,
-    card: Device,
+    nic: Device,
     bridge: Device | None,
     mac: bytes,
     moving: Sequence[ConfigItem],
@@ -102,20 +102,20 @@ def leave(
 
     Raises KernelError if the kernel cannot be queried at all.
     """
-    put_back = _puts(lost, source or card, card)
+    put_back = _add_steps(lost, source or nic, nic)
     if bridge is None:
-        return _carry_out(link, [*put_back, _standalone(card)])
+        return _run_steps(link, [*put_back, _standalone(nic)])
     later = [thing for thing in moving if configuration.is_v6_address(thing)]
     steps = [
-        *_puts(moving, bridge, card),
+        *_add_steps(moving, bridge, nic),
         *put_back,
-        *_drops([thing for thing in moving if thing not in later], bridge),
+        *_delete_steps([thing for thing in moving if thing not in later], bridge),
     ]
-    steps += _warm(link, bridge, card, len(steps))
-    refused = _carry_out(link, steps)
-    _wait_for(link, later, card)
+    steps += _copy_neighbours(link, bridge, nic, len(steps))
+    refused = _run_steps(link, steps)
+    _wait_for(link, later, nic)
     new_mac = _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
-    return refused + _carry_out(link, [*_drops(later, bridge), _standalone(card), new_mac])
+    return refused + _run_steps(link, [*_delete_steps(later, bridge), _standalone(nic), new_mac])
 
 
 def _start(bridge: Device, queue: int) -> list[_Step]:
@@ -124,7 +124,7 @@ def _start(bridge: Device, queue: int) -> list[_Step]:
     return [_link(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length)) for length in lengths]
 
 
-def _warm(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
+def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
     """Return steps that copy learned neighbour entries from ``source`` to ``target``.
 
     Only as many are copied as fit into a netlink batch that already has ``used`` requests.
@@ -155,24 +155,24 @@ def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) 
     return linkwrite.change(attributes, device.number, up=up), (), what
 
 
-def _standalone(card: Device) -> _Step:
-    return _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
+def _standalone(nic: Device) -> _Step:
+    return _link(nic, f"{nic.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
 
 
-def _puts(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
+def _add_steps(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
     ordered = configuration.ordered(things)
     steps = zip(configuration.put(ordered, source, target), ordered, strict=True)
     return [(message, _THERE, f"{configuration.text(thing)} on {target.name}") for message, thing in steps]
 
 
-def _drops(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
+def _delete_steps(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
     return [
         (message, _AWAY, f"removing the moved configuration from {device.name}")
-        for message in configuration.drop(things, device)
+        for message in configuration.delete_requests(things, device)
     ]
 
 
-def _carry_out(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelError]:
+def _run_steps(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelError]:
     answers = link.transact([message for message, _, _ in steps])
     return [
         KernelError(what, errno=error.errno, words=error.words or error.what)
@@ -181,9 +181,9 @@ def _carry_out(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelErro
     ]
 
 
-def _undone(
+def _rollback_error(
     why: KernelError,
-    card: Device,
+    nic: Device,
     before: Sequence[ConfigItem],
     now: Sequence[ConfigItem],
     problems: Sequence[KernelError],
@@ -191,17 +191,17 @@ def _undone(
     """Build the error for a failed move, saying whether the rollback restored everything."""
     missing = configuration.without(before, now)
     if missing or problems:
-        told = _told(missing) if missing else problems[0].what
+        told = _items_text(missing) if missing else problems[0].what
         return KernelError(
-            f"{card.name} could not become a port ({why.what}), and is now missing {told}",
+            f"{nic.name} could not become a port ({why.what}), and is now missing {told}",
             "reapply this host's network configuration to the interface, "
             "e.g. with ifup or networkctl reconfigure",
             errno=why.errno,
         )
     return KernelError(
-        f"{card.name} could not become a port: {why.what}; the change was rolled back", errno=why.errno
+        f"{nic.name} could not become a port: {why.what}; the change was rolled back", errno=why.errno
     )
 
 
-def _told(things: Sequence[ConfigItem]) -> str:
+def _items_text(things: Sequence[ConfigItem]) -> str:
     return text_first(things, _NAMED_MAX, configuration.text)

@@ -28,6 +28,6 @@ def supports(netlink: Netlink, kind: str) -> bool:
     return error is None or error.errno != errno.EOPNOTSUPP
 
 
-def lacking(netlink: Netlink) -> dict[str, str]:
+def missing_kinds(netlink: Netlink) -> dict[str, str]:
     """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
     return {kind: feature for kind, feature in KINDS.items() if not supports(netlink, kind)}

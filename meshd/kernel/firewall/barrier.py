@@ -6,7 +6,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import tcfilters
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.plan import barrier, names
-from meshd.plan.barrier import Barred, Slot
+from meshd.plan.barrier import GuardedDirection, Slot
 from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.plan.changes.kinds import Named
 from meshd.plan.objects import Finding, Link
@@ -22,12 +22,12 @@ class Barrier:
 
     def __init__(self, link: Netlink) -> None:
         self._netlink = link
-        self._barred: set[Barred] = set()
-        self._coming: set[Barred] = set()  # the endpoints whose rules are not in the kernel yet
-        self._have: dict[Slot, bytes] = {}
+        self._guarded: set[GuardedDirection] = set()
+        self._pending: set[GuardedDirection] = set()  # the endpoints whose rules are not in the kernel yet
+        self._installed: dict[Slot, bytes] = {}
         self._was_read = False
-        self._spared: set[str] = set()
-        self.inherited: set[Barred] = set()
+        self._exempt_ports: set[str] = set()
+        self.inherited: set[GuardedDirection] = set()
         """The endpoints that the daemon's previous run protected, and that have no record so far."""
         self.refused: dict[Slot, KernelError] = {}
         """The filters that could not be written or deleted."""
@@ -35,20 +35,20 @@ class Barrier:
     @property
     def in_use(self) -> bool:
         """Whether any endpoint is behind the barrier."""
-        return bool(self._barred or self.inherited)
+        return bool(self._guarded or self.inherited)
 
     def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
         """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
         lifted = False
         for element, data in changes.items():
             if element.set in barrier.ALL_SETS:
-                barred = barrier.barred_by(element)
+                barred = barrier.guarded_by_element(element)
                 if data is None:
-                    lifted |= barred in self._barred or barred in self.inherited
-                    for each in (self._barred, self._coming, self.inherited):
+                    lifted |= barred in self._guarded or barred in self.inherited
+                    for each in (self._guarded, self._pending, self.inherited):
                         each.discard(barred)
                 else:
-                    self._coming.add(barred)
+                    self._pending.add(barred)
         if lifted:
             self._converge(links)
 
@@ -57,21 +57,23 @@ class Barrier:
 
         ``has_rules`` says whether the last write to the policy's nftables table succeeded.
         """
-        added = has_rules and self._adopt_coming()
-        if (devices := {*changed}) and self._have:
-            self._have = {slot: each for slot, each in self._have.items() if slot.device not in devices}
+        added = has_rules and self._adopt_pending()
+        if (devices := {*changed}) and self._installed:
+            self._installed = {
+                slot: each for slot, each in self._installed.items() if slot.device not in devices
+            }
         if added or (devices and self.in_use):
             self._converge(links)
 
     def spare(self, port: str, links: Mapping[str, Link], *, spared: bool) -> None:
         """Leave a new bridge port without the qdisc, so that another program can add its own, or end that."""
         if not spared:
-            self._spared.discard(port)
+            self._exempt_ports.discard(port)
             self._converge(links)
             return
-        self._spared.add(port)
-        if any(slot.device == port for slot in self._have):
-            self._have = {slot: each for slot, each in self._have.items() if slot.device != port}
+        self._exempt_ports.add(port)
+        if any(slot.device == port for slot in self._installed):
+            self._installed = {slot: each for slot, each in self._installed.items() if slot.device != port}
             tcfilters.delete_qdiscs(self._netlink, self._indices([port]).values())
 
     def repair(self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool) -> list[Named]:
@@ -80,26 +82,29 @@ class Barrier:
         If ``deletions`` is true, also delete the unwanted filters that the daemon's previous run left.
         """
         if has_rules:
-            self._adopt_coming()
-        if self._was_read and not (self.in_use or self._have):
+            self._adopt_pending()
+        if self._was_read and not (self.in_use or self._installed):
             return []
-        before, self._have = self._have, self._read(links)
+        before, self._installed = self._installed, self._read(links)
         if not self._was_read:
-            self.inherited, self._was_read = barrier.barred_in(self._have, links) - self._barred, True
+            self.inherited, self._was_read = (
+                barrier.guarded_in_filters(self._installed, links) - self._guarded,
+                True,
+            )
         if deletions:
             self.inherited = set()
-        damaged = [slot for slot, program in before.items() if self._have.get(slot) != program]
+        damaged = [slot for slot, program in before.items() if self._installed.get(slot) != program]
         self._converge(links)
-        return [_named(slot) for slot in damaged if slot in self._have]
+        return [_named(slot) for slot in damaged if slot in self._installed]
 
     def remove(self, links: Mapping[str, Link]) -> None:
         """Delete all filters."""
-        self._barred, self._coming, self.inherited = set(), set(), set()
+        self._guarded, self._pending, self.inherited = set(), set(), set()
         self._converge(links)
 
     def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
-        barred = self._barred | self._coming
+        barred = self._guarded | self._pending
         have, wanted = self._read(links), barrier.wanted(barred, links)
 
         def finding(slot: Slot, why: str) -> Finding:
@@ -114,9 +119,9 @@ class Barrier:
         ]
         return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
 
-    def _adopt_coming(self) -> bool:
-        coming, self._coming = self._coming, set()
-        self._barred |= coming
+    def _adopt_pending(self) -> bool:
+        coming, self._pending = self._pending, set()
+        self._guarded |= coming
         self.inherited -= coming
         return bool(coming)
 
@@ -129,13 +134,13 @@ class Barrier:
         return tcfilters.read(self._netlink, self._indices(filter(names.is_ours, links)))
 
     def _converge(self, links: Mapping[str, Link]) -> None:
-        wanted = barrier.wanted(self._barred | self.inherited, links)
+        wanted = barrier.wanted(self._guarded | self.inherited, links)
         puts = {
             slot: program
             for slot, program in wanted.items()
-            if self._have.get(slot) != program and slot.device not in self._spared
+            if self._installed.get(slot) != program and slot.device not in self._exempt_ports
         }
-        stale = [slot for slot in self._have if slot not in wanted]
+        stale = [slot for slot in self._installed if slot not in wanted]
         try:
             index = self._indices(slot.device for slot in (*puts, *stale))
             puts = {slot: program for slot, program in puts.items() if slot.device in index}
@@ -145,10 +150,10 @@ class Barrier:
             )
         except KernelError as error:
             refused = dict.fromkeys((*puts, *stale), error)
-        self._have |= {slot: program for slot, program in puts.items() if slot not in refused}
+        self._installed |= {slot: program for slot, program in puts.items() if slot not in refused}
         for slot in stale:
             if slot not in refused:
-                del self._have[slot]
+                del self._installed[slot]
         self.refused = refused
 
 

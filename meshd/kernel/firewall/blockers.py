@@ -31,14 +31,14 @@ def of_forwarding(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
             judged = table.is_owned or base["table"] == remedies.FIREWALLD
             verdict = _outbound_drop(table, base) if judged else None
             if verdict is not None and (table.is_owned or _is_zone_target(verdict)):
-                found[foreign.chain_of(base)] = _closed(table, base, verdict)
+                found[foreign.chain_of(base)] = _blocked_error(table, base, verdict)
     for closed in legacy.closed_forward():
         chain = Chain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
     return found
 
 
-def shared(chain: str) -> KernelError:
+def shared_chain_error(chain: str) -> KernelError:
     """Return the error for a default drop in a chain that several rules lead into."""
     return KernelError(
         f"its default drop is in chain {chain}, which other rules use too, so an accept rule there could "
@@ -113,7 +113,7 @@ def _is_zone_target(verdict: verdicts.Verdict) -> bool:
     return rule is not None and rule["chain"] == "filter_FORWARD_POLICIES" and verdicts.tests_source(rule)
 
 
-def _closed(table: foreign.Table, base: dict[str, Any], verdict: verdicts.Verdict) -> KernelError:
+def _blocked_error(table: foreign.Table, base: dict[str, Any], verdict: verdicts.Verdict) -> KernelError:
     what = OWNED if table.is_owned else DROPS_OUTBOUND
     if base["table"] == remedies.FIREWALLD:
         outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
@@ -137,10 +137,11 @@ def _mentions(table: foreign.Table, family: str) -> bool:
     Such a rule is taken to accept the queries, even if meshd cannot evaluate its other conditions.
     """
     return any(
-        SERVERS[family] in str(rule["expr"]) and not any(map(verdicts.is_refusal, verdicts.significant(rule)))
+        SERVERS[family] in str(rule["expr"])
+        and not any(map(verdicts.is_refusal, verdicts.significant_parts(rule)))
         for rules in table.chains.values()
         for rule in rules
-        if not openings.is_meshds(rule)
+        if not openings.is_meshd_rule(rule)
     )
 
 

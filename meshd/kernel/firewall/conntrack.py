@@ -80,7 +80,7 @@ class Conntrack:
         """
         if changed == FlowChanges() or (count := self._count()) == 0:
             return 0
-        matters = changed.bare or any(one.address is None for one in changed.published)
+        matters = changed.unmasqueraded_ips or any(one.address is None for one in changed.published)
         here = local() if matters else frozenset()
         at: dict[tuple[int, int], tuple[Published, ...]] = {}
         for one in changed.published:
@@ -89,7 +89,9 @@ class Conntrack:
             entry
             for dump, marks in _requests(changed, count)
             for entry in self._dump(dump, marks)
-            if is_stale(entry.tracked, changed._replace(published=at.get(_asked(entry.tracked), ())), here)
+            if is_stale(
+                entry.tracked, changed._replace(published=at.get(_protocol_and_port(entry.tracked), ())), here
+            )
         )
 
     def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
@@ -104,7 +106,9 @@ class Conntrack:
         return self._delete(
             entry
             for family in (AF_INET, AF_INET6)
-            for entry in self._dump(_filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _few(marks))
+            for entry in self._dump(
+                _filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _search_patterns(marks)
+            )
             if entry.tracked.protocol == IPPROTO_UDP and stale(entry.tracked)
         )
 
@@ -133,7 +137,9 @@ class Conntrack:
         Raises KernelError.
         """
         found = []
-        for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _few(ips)) if self._count() != 0 else ():
+        for entry in (
+            self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)) if self._count() != 0 else ()
+        ):
             protocol, _, dst, _, reply_src, *_ = entry.tracked
             if protocol == IPPROTO_TCP and reply_src in ips and dst != reply_src:
                 tcp = frames.within(attributes(entry.protocol_info), CTA_PROTOINFO_TCP)
@@ -148,12 +154,15 @@ class Conntrack:
 
     def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
         """Return the source and destination of each connection from these addresses. Raises KernelError."""
-        pairs = (entry.tracked[1:3] for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _few(sources)))
+        pairs = (
+            entry.tracked[1:3]
+            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(sources))
+        )
         return {(src, dst) for src, dst in pairs if src in sources}
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
-            with failures.converted("conntrack"):
+            with failures.as_kernel_error("conntrack"):
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
         return self._netlink
 
@@ -162,15 +171,15 @@ class Conntrack:
         (answer,) = self._socket().get([request(IPCTNL_MSG_CT_GET_STATS, 0)])
         if isinstance(answer, KernelError):
             return None
-        said = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
-        return None if said is None else int.from_bytes(said, "big")
+        attrs = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
+        return None if attrs is None else int.from_bytes(attrs, "big")
 
     def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
         """Yield conntrack entries, parsing only the buffers that contain a byte string from ``marks``."""
         chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
         relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
-        for (family, _), said in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
-            if entry := _entry(family, said):
+        for (family, _), attrs in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
+            if entry := _entry(family, attrs):
                 yield entry
 
 
@@ -180,16 +189,16 @@ def _requests(changed: FlowChanges, count: int | None) -> _Requests:
     Each request is paired with packed addresses and ports to search for. A buffer of the dump needs parsing
     only if it contains one of those.
     """
-    v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
-    v6 = sorted(changed.given_up - set(v4))
+    v4 = sorted(ip for ip in changed.released_ips if len(ip) == 4)
+    v6 = sorted(changed.released_ips - set(v4))
     filters = len(changed.published) + 2 * len(v4) + bool(v6)
     few = count is not None and count <= CONNTRACK_ALL_MAX
-    if changed.bare or few or filters > CONNTRACK_FILTERS_MAX:
+    if changed.unmasqueraded_ips or few or filters > CONNTRACK_FILTERS_MAX:
         # Search for prefixes instead of addresses: thousands of addresses share only a few prefixes.
-        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}
-        marks = {*changed.given_up, *near, *(_dport(one.dport) for one in changed.published)}
-        return [(request(IPCTNL_MSG_CT_GET, 0), _few(marks))]
-    asked: _Requests = [(_to(one), (_dport(one.dport),)) for one in changed.published]
+        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.unmasqueraded_ips}
+        marks = {*changed.released_ips, *near, *(_dport(one.dport) for one in changed.published)}
+        return [(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(marks))]
+    asked: _Requests = [(_dump_to_port(one), (_dport(one.dport),)) for one in changed.published]
     for ip in v4:
         from_it = nested(CTA_TUPLE_IP, attribute(CTA_IP_SRC[4], ip))
         asked += [
@@ -201,11 +210,11 @@ def _requests(changed: FlowChanges, count: int | None) -> _Requests:
     return asked
 
 
-def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
+def _protocol_and_port(tracked: ConntrackEntry) -> tuple[int, int]:
     return tracked.protocol, tracked.dport
 
 
-def _few(marks: Collection[bytes]) -> Collection[bytes]:
+def _search_patterns(marks: Collection[bytes]) -> Collection[bytes]:
     """Return the byte strings to search a dump for, or only b"" (which always matches) if too many."""
     return marks if len(marks) <= MARKS_MAX else (b"",)
 
@@ -214,7 +223,7 @@ def _dport(port: int) -> bytes:
     return attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
 
 
-def _to(one: Published) -> bytes:
+def _dump_to_port(one: Published) -> bytes:
     flags = FILTER_PROTOCOL | FILTER_DST_PORT
     to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one.dport))
     if one.address is not None and len(one.address) == 4:
@@ -235,17 +244,17 @@ def request(kind: int, family: int, body: bytes = b"") -> bytes:
     return frames.request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
 
 
-def _entry(family: int, said: Mapping[int, bytes]) -> _Entry | None:
+def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
     """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
-    one, other = _tuple(frames.within(said, CTA_TUPLE_ORIG)), _tuple(frames.within(said, CTA_TUPLE_REPLY))
+    one, other = _tuple(frames.within(attrs, CTA_TUPLE_ORIG)), _tuple(frames.within(attrs, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
-    name = nested(CTA_TUPLE_ORIG, said[CTA_TUPLE_ORIG])
-    name += b"".join(attribute(kind, said[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in said)
+    name = nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
+    name += b"".join(attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
     protocol, src, dst, sport, dport = one
     _, from_, back, from_port, _ = other
     tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back)
-    return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""), sport)
+    return _Entry(tracked, family, name, attrs.get(CTA_PROTOINFO, b""), sport)
 
 
 def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:

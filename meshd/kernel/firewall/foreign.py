@@ -24,10 +24,10 @@ NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 
 _ABOUT = "reading other tables' chains"
 
 
-def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
+def listing(own_events: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
     """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
     try:
-        output = nfttool.run(echoes, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
+        output = nfttool.run(own_events, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
         found = [item[kind] for item in nfttool.listed(output) if kind in item]
     except ValueError as error:
         raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
@@ -36,12 +36,12 @@ def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
     return found
 
 
-def _rules_of(echoes: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
+def _rules_of(own_events: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
     """List the rules of a table, also if its name is an nft keyword. Raises KernelError."""
     try:
-        return listing(echoes, "rule", "table", family, table)
+        return listing(own_events, "rule", "table", family, table)
     except KernelError:
-        return [rule for rule in listing(echoes, "rule", "ruleset", family) if rule["table"] == table]
+        return [rule for rule in listing(own_events, "rule", "ruleset", family) if rule["table"] == table]
 
 
 def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
@@ -57,15 +57,15 @@ def chain_of(listed: dict[str, Any]) -> Chain:
 class Table:
     """Another program's nftables table. ``names`` lists its chains, each of which is read at most once."""
 
-    def __init__(self, echoes: OwnEvents, family: str, name: str, chain_names: list[str]) -> None:
-        self._echoes = echoes
+    def __init__(self, own_events: OwnEvents, family: str, name: str, chain_names: list[str]) -> None:
+        self._own_events = own_events
         self._place = (family, name)
         self.names = chain_names
         self.is_owned = is_owned(family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
         if not self.is_owned:
-            rules = _rules_of(echoes, family, name)
+            rules = _rules_of(own_events, family, name)
             self._resolve_extensions(rules)
             for rule in rules:
                 self.chains.setdefault(rule["chain"], []).append(rule)
@@ -78,7 +78,7 @@ class Table:
         if self.is_owned and chain not in self.chains:
             self.chains[chain] = []
             with contextlib.suppress(KernelError):
-                self.chains[chain] = listing(self._echoes, "rule", "chain", *self._place, chain)
+                self.chains[chain] = listing(self._own_events, "rule", "chain", *self._place, chain)
         return self.chains.get(chain, [])
 
     def _resolve_extensions(self, rules: list[dict[str, Any]]) -> None:
@@ -89,9 +89,9 @@ class Table:
         with _netfilter() as link:
             chunks = link.dump(request)
         kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
-        for _, said in frames.parse(chunks, kind, nftelements.NFGENMSG):
-            if rule := unclear.get(int.from_bytes(said[NFTA_RULE_HANDLE])):
-                extensions.resolve(rule, said.get(NFTA_RULE_EXPRESSIONS, b""))
+        for _, attrs in frames.parse(chunks, kind, nftelements.NFGENMSG):
+            if rule := unclear.get(int.from_bytes(attrs[NFTA_RULE_HANDLE])):
+                extensions.resolve(rule, attrs.get(NFTA_RULE_EXPRESSIONS, b""))
 
 
 class Firewalls:
@@ -100,9 +100,9 @@ class Firewalls:
     ``generation`` is None if the kernel has no nftables. Methods raise KernelError.
     """
 
-    def __init__(self, echoes: OwnEvents, generation: int | None) -> None:
+    def __init__(self, own_events: OwnEvents, generation: int | None) -> None:
         self.generation = generation
-        self._echoes = echoes
+        self._own_events = own_events
         self._tables: dict[tuple[str, str], Table] = {}
 
     def on(self, hook: str) -> dict[Table, list[dict[str, Any]]]:
@@ -119,19 +119,22 @@ class Firewalls:
 
     @functools.cached_property
     def _chains(self) -> list[dict[str, Any]]:
-        return [] if self.generation is None else listing(self._echoes, "chain", "chains")
+        return [] if self.generation is None else listing(self._own_events, "chain", "chains")
 
     def _table(self, *place: str) -> Table:
         family, name = place
         if (family, name) not in self._tables:
             chains = [each["name"] for each in self._chains if (each["family"], each["table"]) == place]
-            self._tables[family, name] = Table(self._echoes, family, name, chains)
+            self._tables[family, name] = Table(self._own_events, family, name, chains)
         return self._tables[family, name]
 
 
 @contextlib.contextmanager
 def _netfilter() -> Iterator[netlink.Netlink]:
-    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
+    with (
+        failures.as_kernel_error(_ABOUT),
+        contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link,
+    ):
         yield link
 
 
@@ -164,7 +167,7 @@ def topology() -> tuple[list[Sender], list[str]]:
     There is one Sender for each address of each bridge. If the host has none of our bridges, there is one
     Sender per address family, which stands for any future bridge. Raises KernelError.
     """
-    with failures.converted(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
+    with failures.as_kernel_error(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = interfaces.names()
     senders: list[Sender] = []

@@ -95,7 +95,7 @@ def closed_forward() -> list[ClosedChain]:
     for family in FAMILIES:
         if (table := _table(family, NF_INET_FORWARD)) is not None:
             rules, start = table
-            endings = [_follow(rules, start, way) for way in (0, 1)]
+            endings = [_evaluate_chain(rules, start, way) for way in (0, 1)]
             if drops := [at for verdict, at in endings if verdict == DROP]:
                 before = [rule for at, rule in rules.items() if start <= at < min(drops)]
                 docker = {rule.next for rule in rules.values() if rule.target == "ERROR DOCKER"}
@@ -113,7 +113,10 @@ def closed_input(bridge: str = "") -> list[str]:
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
         table = _table(family, NF_INET_LOCAL_IN)
-        if table is not None and _follow(*table, 0, ipaddress.ip_address(server).packed, device)[0] == DROP:
+        if (
+            table is not None
+            and _evaluate_chain(*table, 0, ipaddress.ip_address(server).packed, device)[0] == DROP
+        ):
             closed.append(family.command)
     return closed
 
@@ -160,7 +163,7 @@ def _in_use(family: Family, table: str) -> bool:
         module = Path("/sys/module/" + family.module.replace(TABLE, table))
         return module.exists() or not Path("/proc/modules").exists()
     except OSError as error:
-        raise failures.about("reading the list of iptables tables", error) from None
+        raise failures.with_context("reading the list of iptables tables", error) from None
 
 
 def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
@@ -180,16 +183,18 @@ def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None
         return None
     with suppress(OSError), socket.socket(family.domain, socket.SOCK_DGRAM) as sock:
         for _ in range(EAGAIN_TRIES):
-            info = _INFO.unpack(_ask(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13)))
+            info = _INFO.unpack(
+                _getsockopt(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13))
+            )
             asked = _HEAD.pack(table.encode(), info[-1]) + bytes(info[-1])
             with suppress(BlockingIOError):
-                return info, _ask(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
+                return info, _getsockopt(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
     return None
 
 
-def _ask(sock: socket.socket, level: int, option: int, said: bytes) -> bytes:
+def _getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> bytes:
     """Call getsockopt(2) with a pre-filled buffer, which Python's socket module cannot do."""
-    buffer, length = ctypes.create_string_buffer(said, len(said)), ctypes.c_uint32(len(said))
+    buffer, length = ctypes.create_string_buffer(attrs, len(attrs)), ctypes.c_uint32(len(attrs))
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(length)):
         number = ctypes.get_errno()
@@ -245,7 +250,7 @@ def _extension(entries: bytes, at: int) -> tuple[str, int]:
     return text, _VERDICT.unpack_from(entries, at + _EXTENSION.size)[0] if not text else 0
 
 
-def _follow(
+def _evaluate_chain(
     rules: dict[int, Rule], start: int, way: int, to: bytes = b"", device: str = names.BRIDGE
 ) -> tuple[int, int]:
     """Evaluate the chain at offset ``start`` for a packet on the bridge ``device``.
@@ -271,6 +276,9 @@ def _follow(
             continue
         if rule.verdict < 0:
             return rule.verdict, at
-        if rule.verdict != start and (verdict := _follow(rules, rule.verdict, way, to, device)[0]) != RETURN:
+        if (
+            rule.verdict != start
+            and (verdict := _evaluate_chain(rules, rule.verdict, way, to, device)[0]) != RETURN
+        ):
             return verdict, at
     return RETURN, start

@@ -22,12 +22,12 @@ _BATCH_CENTISECONDS = 1  # the kernel holds a batch back this long, which is les
 _COPY_BYTES = 128
 
 
-class Logged(NamedTuple):
+class LoggedPacket(NamedTuple):
     """A packet that a rule has logged."""
 
     prefix: str
-    came_from: int  # the index of the bridge port or other device, or 0
-    goes_to: int
+    in_ifindex: int  # the index of the bridge port or other device, or 0
+    out_ifindex: int
     packet: bytes  # the start of the packet, from its IP header
     link_header: bytes = b""  # the Ethernet header, if the rule is in the bridge family
 
@@ -44,7 +44,7 @@ class PacketLog:
             frames.attribute(NFULA_CFG_TIMEOUT, _BATCH_CENTISECONDS.to_bytes(4, "big")),
         )
         body = NFGENMSG.pack(0, group) + b"".join(settings)
-        with failures.converted("the packet log"):
+        with failures.as_kernel_error("the packet log"):
             self._socket = netlink.open_socket(netlink.NETLINK_NETFILTER, _RECEIVE_BYTES)
             self._socket.setblocking(False)
             self._socket.send(frames.request(SUBSYSTEM << 8 | NFULNL_MSG_CONFIG, 0, body))
@@ -69,11 +69,11 @@ class PacketLog:
         return chunks
 
 
-def parse(chunks: Iterable[bytes]) -> Iterator[Logged]:
+def parse(chunks: Iterable[bytes]) -> Iterator[LoggedPacket]:
     """Yield the packets in buffers from ``PacketLog.take``."""
-    for _, said in frames.parse(chunks, SUBSYSTEM << 8 | NFULNL_MSG_PACKET, NFGENMSG):
-        came_from = said.get(NFULA_IFINDEX_PHYSINDEV) or said.get(NFULA_IFINDEX_INDEV, b"")
-        goes_to = said.get(NFULA_IFINDEX_PHYSOUTDEV) or said.get(NFULA_IFINDEX_OUTDEV, b"")
+    for _, attrs in frames.parse(chunks, SUBSYSTEM << 8 | NFULNL_MSG_PACKET, NFGENMSG):
+        came_from = attrs.get(NFULA_IFINDEX_PHYSINDEV) or attrs.get(NFULA_IFINDEX_INDEV, b"")
+        goes_to = attrs.get(NFULA_IFINDEX_PHYSOUTDEV) or attrs.get(NFULA_IFINDEX_OUTDEV, b"")
         first, last = (int.from_bytes(each, "big") for each in (came_from, goes_to))
-        packet, link_header = said.get(NFULA_PAYLOAD, b""), said.get(NFULA_L2HDR, b"")
-        yield Logged(frames.text(said.get(NFULA_PREFIX)), first, last, packet, link_header)
+        packet, link_header = attrs.get(NFULA_PAYLOAD, b""), attrs.get(NFULA_L2HDR, b"")
+        yield LoggedPacket(frames.text(attrs.get(NFULA_PREFIX)), first, last, packet, link_header)

@@ -81,23 +81,23 @@ class Firewall:
 
     def __init__(
         self,
-        echoes: OwnEvents,
+        own_events: OwnEvents,
         table: str = names.MARK,
         sets: Mapping[str, SetSpec] = SETS,
         socket: NftSocket | None = None,
     ) -> None:
         self.table = table
-        self._echoes = echoes
+        self._own_events = own_events
         self._sets = sets
-        self._of_feature = sets is not SETS
-        self.socket = socket or NftSocket(echoes)
+        self._is_feature_table = sets is not SETS
+        self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
         self._handles: list[
             int
         ] = []  # of our tables, as last listed; a table that is created anew has another
-        # Returns further elements for the learned sets of new tables (Ruleset.starting).
-        self.starting: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
+        # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
+        self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
         # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
         # value changes whenever another program edits nftables.
@@ -110,7 +110,7 @@ class Firewall:
         run time survive when the tables are replaced. And a change to set elements is always a single
         transaction, however large it is.
         """
-        return Firewall(self._echoes, f"{self.table}_{name}", sets, self.socket)
+        return Firewall(self._own_events, f"{self.table}_{name}", sets, self.socket)
 
     def close(self) -> None:
         """Close the socket."""
@@ -141,17 +141,17 @@ class Firewall:
                 seal is None
                 or seal[1] != listing
                 or seal[0] not in texts
-                or self._former(held := self.held())
+                or self._former_tables(held := self.read_elements())
             ):
                 self._epoch = None
                 return UNKNOWN, {}
             self._text, self.elements = texts[seal[0]], held
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
-                self._commit({}, self.starting(lambda _: {}))
+                self._commit({}, self.initial_elements(lambda _: {}))
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
-    def held(self) -> Elements:
+    def read_elements(self) -> Elements:
         """Read the elements of our nftables sets, even if we do not recognise the rules.
 
         Raises KernelError.
@@ -225,7 +225,7 @@ class Firewall:
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
         table, sets = self.table, self._sets
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
-        return self.socket.commit(messages, whole=self._of_feature)
+        return self.socket.commit(messages, whole=self._is_feature_table)
 
     def _replace(self, text: str, elements: Elements) -> None:
         epoch, self._epoch = self.socket.epoch(), None
@@ -235,19 +235,19 @@ class Firewall:
         clear = nfttool.deletion(self.table, families)
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
-        clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former(elements))
-        learned = self.starting(self.learned) | self._learned_to_keep() if text else {}
+        clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
+        learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
         self.socket.run(clear + script(text, elements | learned, self.table, self._sets))
         self._text, self.elements = "", {}
         if created := self._families():
-            self._correct(elements)
+            self._rewrite_wrong_sets(elements)
             listing, _ = self._listing(created)
             self.socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
         self._text, self.elements, self._epoch = text, elements, epoch
 
-    def _correct(self, elements: Elements) -> None:
+    def _rewrite_wrong_sets(self, elements: Elements) -> None:
         """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""
-        wrong = {element.set for element, _ in self.held().items() ^ elements.items()}
+        wrong = {element.set for element, _ in self.read_elements().items() ^ elements.items()}
         if not wrong:
             return
         log.info("nft stored other set elements than it was given", table=self.table, sets=sorted(wrong))
@@ -258,14 +258,14 @@ class Firewall:
             what = f"the set elements that nft loaded into the table {self.table} could not be corrected"
             raise KernelError(what, errno=refused[0].errno, words=refused[0].words)
 
-    def _former(self, elements: Elements) -> list[tuple[str, str]]:
+    def _former_tables(self, elements: Elements) -> list[tuple[str, str]]:
         """Return the name and family of each table that this cluster created under another VXLAN port.
 
         Table names contain the port, so such tables look like another cluster's. Their rules would go on
         forwarding published ports and enforcing policies that have changed since. They are recognised by
         listing one of our bridges, which are named in ``elements``.
         """
-        if self._of_feature:
+        if self._is_feature_table:
             return []
         tables = self.socket.tables()
         others = {name for name, family in tables if family == "inet" and _ANOTHERS.match(name)} - {
@@ -278,12 +278,12 @@ class Firewall:
         """Return the set elements that rules added at run time and that must survive replacing the tables."""
         kept: Elements = {}
         for name, spec in self._sets.items():
-            if self._of_feature and spec.learned and not spec.initial:
+            if self._is_feature_table and spec.learned and not spec.initial:
                 found = [each for each in self.learned(name).items() if fits(spec, each[0].key, each[1])]
                 kept.update(found[: spec.size or None])
         return kept
 
-    def elsewhere(self) -> list[ForeignPort]:
+    def ports_of_other_clusters(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
         found: list[ForeignPort] = []
         inet = {name for name, family in self.socket.tables() if family == "inet"}

@@ -105,8 +105,8 @@ def _left_s(fields: Mapping[int, bytes]) -> float:
 
 
 def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
-    for _, said in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
-        for fields in map(frames.attributes, frames.array(said.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
+    for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
+        for fields in map(frames.attributes, frames.array(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
             key = _value(fields.get(NFTA_SET_ELEM_KEY, b""))
             if NFTA_SET_ELEM_KEY_END in fields:
                 key += _value(fields[NFTA_SET_ELEM_KEY_END])

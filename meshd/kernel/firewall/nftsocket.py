@@ -28,8 +28,8 @@ _NO_NF_TABLES = (errno.EINVAL, errno.EOPNOTSUPP)
 class NftSocket:
     """The connection that all of meshd's tables share. Methods block; use one thread at a time."""
 
-    def __init__(self, echoes: OwnEvents) -> None:
-        self._echoes = echoes
+    def __init__(self, own_events: OwnEvents) -> None:
+        self._own_events = own_events
         self._netlink: netlink.Netlink | None = None
         # The value that we expect the kernel's nftables transaction counter to have. Any other value means
         # that another program made a change.
@@ -76,7 +76,7 @@ class NftSocket:
         if known is not None and whole:
             refused = link.atomically(messages, nftelements.begin(known), nftelements.END, whole=True)
             if not refused:
-                self._expected = _after(known)
+                self._expected = _next_generation(known)
             if not any(error.errno == errno.ERESTART for error in refused):
                 return refused
         return link.atomically(messages, nftelements.begin(), nftelements.END, whole=whole)
@@ -84,9 +84,9 @@ class NftSocket:
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
         known, self._expected = self._expected, None
-        nfttool.run(self._echoes, ["-f", "-"], script)
+        nfttool.run(self._own_events, ["-f", "-"], script)
         if known is not None:
-            self._expected = _after(known)
+            self._expected = _next_generation(known)
 
     def listing(self, family: str, table: str) -> str:
         """Return nft's JSON listing of a table, without elements and counters. Raises KernelError."""
@@ -95,17 +95,17 @@ class NftSocket:
             # connections that takes seconds.
             with contextlib.suppress(KernelError, ValueError):
                 items = nfttool.listed(
-                    nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "ruleset", family])
+                    nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "ruleset", family])
                 )
                 return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
-        return nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "table", family, table])
+        return nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "table", family, table])
 
     def tables(self) -> list[tuple[str, str]]:
         """Return the name and family of every table. Raises KernelError."""
         chunks = self.dump(nftelements.request(NFT_MSG_GETTABLE), _NO_NF_TABLES)
         return [
-            (frames.text(said.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
-            for (family, _), said in frames.parse(
+            (frames.text(attrs.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
+            for (family, _), attrs in frames.parse(
                 chunks, SUBSYSTEM << 8 | NFT_MSG_NEWTABLE, nftelements.NFGENMSG
             )
         ]
@@ -125,13 +125,13 @@ class NftSocket:
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
-                    raise failures.about("nftables", error) from None
+                    raise failures.with_context("nftables", error) from None
             else:
-                self._echoes.port(self._netlink.port_id)
+                self._own_events.port(self._netlink.port_id)
         return self._netlink
 
 
-def _after(generation: int) -> int:
+def _next_generation(generation: int) -> int:
     """Return the next value of the kernel's nftables transaction counter, which skips 0 when it wraps."""
     return (generation + 1) % (1 << 32) or 1
 

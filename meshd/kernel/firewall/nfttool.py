@@ -20,12 +20,16 @@ _SBIN = "/usr/sbin:/sbin"
 
 
 def run(
-    echoes: OwnEvents, arguments: list[str], script: str = "", *, about: str = "the firewall was not changed"
+    own_events: OwnEvents,
+    arguments: list[str],
+    script: str = "",
+    *,
+    about: str = "the firewall was not changed",
 ) -> str:
     """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
 
     Pass changes in ``script``, not in ``arguments``. The script is sent only after nft's pid has been
-    registered in ``echoes``, so meshd recognises the resulting netlink events as its own.
+    registered in ``own_events``, so meshd recognises the resulting netlink events as its own.
     """
     program = shutil.which("nft", path=os.environ.get("PATH", os.defpath) + ":" + _SBIN)
     if program is None:
@@ -40,7 +44,7 @@ def run(
         ) from None
     with process:
         if script:  # a listing causes no events, and would only displace the pid of an earlier change
-            echoes.child(process.pid)
+            own_events.register_child(process.pid)
         try:
             output, words = process.communicate(script, NFT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -56,10 +60,10 @@ def run(
     return output
 
 
-def change(echoes: OwnEvents, commands: list[str], about: str) -> None:
+def change(own_events: OwnEvents, commands: list[str], about: str) -> None:
     """Run nft commands, if there are any, as one transaction. Raises KernelError like ``run``."""
     if commands:
-        run(echoes, ["-f", "-"], "\n".join(commands) + "\n", about=about)
+        run(own_events, ["-f", "-"], "\n".join(commands) + "\n", about=about)
 
 
 def deletion(table: str, families: Iterable[str]) -> str:

@@ -56,11 +56,11 @@ class Openings:
     cluster's own nftables tables.
     """
 
-    def __init__(self, echoes: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
-        self._echoes = echoes
+    def __init__(self, own_events: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
+        self._own_events = own_events
         self._generation = generation
         self._table = table
-        self._firewalls = foreign.Firewalls(echoes, None)
+        self._firewalls = foreign.Firewalls(own_events, None)
         self._wanted: dict[Hook, bool] = {}
         self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
         # For each hook, why chains still drop meshd's packets, as of the last pass.
@@ -69,7 +69,7 @@ class Openings:
     def firewalls(self) -> foreign.Firewalls:
         """Return the other firewalls' rules, which are read again only after a change. Raises KernelError."""
         if (generation := self._generation()) != self._firewalls.generation:
-            self._firewalls = foreign.Firewalls(self._echoes, generation)
+            self._firewalls = foreign.Firewalls(self._own_events, generation)
         return self._firewalls
 
     def ensure(self, hook: Hook, *, wanted: bool) -> list[Edit]:
@@ -154,7 +154,7 @@ class Openings:
             for base in bases:
                 plan = openings.plan(base, table.chains, devices) if self._wanted.get(hook) else None
                 if plan is not None and plan.shared:
-                    refused[foreign.chain_of(base)] = blockers.shared(plan.shared)
+                    refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
                 want = plan.additions if plan is not None else []
                 chains = {base["name"], *(each.chain for each in want)}
                 own = {handle: have.pop(handle) for handle, each in [*have.items()] if each.chain in chains}
@@ -183,4 +183,4 @@ class Openings:
                 {"add": {"rule": rule}} if at_end else {"insert": {"rule": rule | {"handle": new.before}}}
             )
         script = json.dumps({"nftables": commands})
-        nfttool.run(self._echoes, ["-j", "-f", "-"], script, about=f"chain {each.chain} was not changed")
+        nfttool.run(self._own_events, ["-j", "-f", "-"], script, about=f"chain {each.chain} was not changed")

@@ -125,9 +125,9 @@ _Chains = dict[str, Mapping[str, tuple[str, int]]]
 class PacketWatch:
     """Runs packet traces in one namespace. ``table`` is the prefix of their nftables tables' names."""
 
-    def __init__(self, firewall: Firewall, echoes: OwnEvents, table: str) -> None:
+    def __init__(self, firewall: Firewall, own_events: OwnEvents, table: str) -> None:
         self._socket = firewall.socket
-        self._echoes = echoes
+        self._own_events = own_events
         self._table = table + SUFFIX
         self._watches: dict[str, socket.socket] = {}
         self._families: dict[str, list[str]] = {}  # the nftables families of each trace's tables
@@ -139,12 +139,12 @@ class PacketWatch:
         belongs to a flow if it matches any of that flow's expressions. ``devices`` are the interfaces on
         which the packets may arrive.
         """
-        with failures.converted("watching packets"):
+        with failures.as_kernel_error("watching packets"):
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
         self._watches[name] = events
         try:
             events.setblocking(False)
-            self._sweep()
+            self._delete_leftovers()
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
             tables = self._chains(devices)
             self._families[name] = [*tables]
@@ -162,14 +162,14 @@ class PacketWatch:
         if events is None:
             return {}
         try:
-            trails, complete = _follow(_read(events), self._table + name)
+            trails, complete = _group_by_flow(_read(events), self._table + name)
         finally:
             events.close()
             with contextlib.suppress(KernelError):
                 self._socket.run(nfttool.deletion(self._table + name, self._families.pop(name, ())))
-        return {flow: self._sight(trail, complete=complete) for flow, trail in trails.items()}
+        return {flow: self._summarise(trail, complete=complete) for flow, trail in trails.items()}
 
-    def _sight(self, trail: "_Trail", *, complete: bool) -> FlowTrace:
+    def _summarise(self, trail: "_FlowEvents", *, complete: bool) -> FlowTrace:
         changed, changed_by, change = "", None, ""
         for rule in [*trail.matched][:RULES_READ_MAX]:
             text = self._rule(rule)
@@ -191,7 +191,7 @@ class PacketWatch:
             trail.headers,
         )
 
-    def _sweep(self) -> None:
+    def _delete_leftovers(self) -> None:
         """Delete trace tables that a killed daemon left behind."""
         for table, family in self._socket.tables():
             if table.startswith(self._table) and table.removeprefix(self._table) not in self._watches:
@@ -206,7 +206,7 @@ class PacketWatch:
         """
         tables: _Chains = {"inet": _STAGES | _INPUT_CHAIN, "bridge": _BRIDGE_STAGES}
         try:
-            others = foreign.listing(self._echoes, "chain", "chains")
+            others = foreign.listing(self._own_events, "chain", "chains")
         except KernelError:
             return tables
         if any(chain["family"] == "arp" for chain in others):
@@ -241,7 +241,7 @@ class PacketWatch:
         if not handle:
             return f"policy drop in {where}"
         try:
-            listed = nfttool.run(self._echoes, ["-a", "-s", "list", "chain", family, table, chain])
+            listed = nfttool.run(self._own_events, ["-a", "-s", "list", "chain", family, table, chain])
         except KernelError:  # nft cannot list a chain that is gone, or whose name is an nft keyword
             return f"a rule in {where}"
         rule, mark = "a rule", f" # handle {handle}"
@@ -257,11 +257,11 @@ class _Event(NamedTuple):
     rule: Rule
     packet: int  # the kernel's trace id for the packet
     verdict: int  # the netfilter verdict; negative if the packet merely continues to another rule
-    said: Mapping[int, bytes]  # all attributes of the message
+    attrs: Mapping[int, bytes]  # all attributes of the message
 
     def number(self, attribute: int) -> int:
         """Return a numeric attribute, or 0 if it is absent."""
-        return int.from_bytes(self.said.get(attribute, b""))
+        return int.from_bytes(self.attrs.get(attribute, b""))
 
 
 def _read(events: socket.socket) -> Iterator[_Event | None]:
@@ -276,7 +276,7 @@ def _read(events: socket.socket) -> Iterator[_Event | None]:
             return
         except OSError as error:
             if error.errno != errno.ENOBUFS:
-                raise failures.about("reading the packet trace", error) from None
+                raise failures.with_context("reading the packet trace", error) from None
             yield None
         else:
             found = frames.parse([chunk], nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE, nftelements.NFGENMSG)
@@ -293,7 +293,7 @@ def _event(family: int, said: Mapping[int, bytes]) -> _Event:
 
 
 @dataclass
-class _Trail:
+class _FlowEvents:
     """The events of one flow, summed up."""
 
     counts: Counter[str] = field(default_factory=Counter)
@@ -313,8 +313,8 @@ class _Trail:
         self.devices.setdefault(stage, set()).add(device)
         self.marks[stage] = event.number(NFTA_TRACE_MARK)
         if stage == "port_in":
-            self.to_mac = event.said.get(NFTA_TRACE_LL_HEADER, b"")[:6].hex(":")
-        header = event.said.get(NFTA_TRACE_NETWORK_HEADER, b"")
+            self.to_mac = event.attrs.get(NFTA_TRACE_LL_HEADER, b"")[:6].hex(":")
+        header = event.attrs.get(NFTA_TRACE_NETWORK_HEADER, b"")
         if header.startswith(_ARP_REQUEST) and len(header) >= 28:
             self.asked.add(header[24:28])
         elif header.startswith(_ARP_REPLY):
@@ -322,20 +322,20 @@ class _Trail:
         elif len(header) >= 20 and header[0] >> 4 in _IP_HEADERS:
             protocol, at, size = _IP_HEADERS[header[0] >> 4]
             has_ports = header[protocol] in (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
-            port = event.said.get(NFTA_TRACE_TRANSPORT_HEADER, b"")[2:4] if has_ports else b""
+            port = event.attrs.get(NFTA_TRACE_TRANSPORT_HEADER, b"")[2:4] if has_ports else b""
             source, destination = header[at : at + size], header[at + size : at + 2 * size]
             if len(destination) == size:
                 self.headers[stage] = text_ip(source), text_ip(destination), int.from_bytes(port)
 
 
-def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Trail], bool]:
+def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _FlowEvents], bool]:
     """Group trace events by flow. Return the summary of each flow, and whether no event was lost.
 
     The kernel may give a packet a new trace id at each hook. So at each hook, our table first sends the
     packet through a chain named after its flow, and that event tells us which flow the id belongs to.
     """
-    found: dict[str, _Trail] = {}
-    packets: dict[int, _Trail] = {}
+    found: dict[str, _FlowEvents] = {}
+    packets: dict[int, _FlowEvents] = {}
     # Maps each packet's trace id to the latest event that included the packet's headers. The kernel includes
     # headers only in the first event of each base chain.
     described: dict[int, _Event] = {}
@@ -344,12 +344,12 @@ def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Tra
         if event is None:
             complete = False
             continue
-        if NFTA_TRACE_NETWORK_HEADER in event.said:
+        if NFTA_TRACE_NETWORK_HEADER in event.attrs:
             described[event.packet] = event
         rule = event.rule
         ours, chain = rule.table == table, rule.chain.removeprefix(PREFIX)
         if ours and chain not in _BASE_CHAINS:
-            packets[event.packet] = found.setdefault(chain, _Trail())
+            packets[event.packet] = found.setdefault(chain, _FlowEvents())
         trail = packets.get(event.packet)
         if trail is None:
             continue

@@ -18,9 +18,12 @@ class RulesetTables:
     def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
         self._sets = ruleset.sets
         self._firewall = core.sibling(ruleset.name, ruleset.sets)
-        self._firewall.starting = ruleset.starting
+        self._firewall.initial_elements = ruleset.initial_elements
         self._text = ruleset.text(self._firewall.table)
-        self._named = (NFT, " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains))
+        self._display_name = (
+            NFT,
+            " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains),
+        )
         self._wanted: Elements = {}
         # The nftables set elements that were in the kernel at start-up and that the feature has not asked for
         # since. None until the sets have been read.
@@ -28,7 +31,7 @@ class RulesetTables:
         self._written = False  # whether the last write to the tables succeeded
         # True if `meshctl diff` noticed that another program changed nftables. The next write then first
         # compares our tables with the desired state, instead of trusting the cache.
-        self._doubted = False
+        self._must_compare = False
 
     @property
     def inherited(self) -> Mapping[Element, bytes]:
@@ -53,7 +56,7 @@ class RulesetTables:
             for element in changes:
                 self._inherited.pop(element, None)
         written, self._written = self._written, False
-        if written and not self._doubted and existed and self._is_needed():
+        if written and not self._must_compare and existed and self._is_needed():
             self._firewall.change(puts, deletes)
         else:
             self._converge()
@@ -65,7 +68,7 @@ class RulesetTables:
         If ``deletions`` is true, also delete the unwanted set elements that the daemon's previous run left.
         """
         repaired: list[Named] = []
-        if self._doubted or not (self._written and self._firewall.is_untouched()):
+        if self._must_compare or not (self._written and self._firewall.is_untouched()):
             written, self._written = self._written, False
             differences = self._converge()
             repaired, self._written = differences if written else [], True
@@ -83,14 +86,14 @@ class RulesetTables:
 
         ``error`` is the error of the last write, if that write failed. Raises KernelError.
         """
-        self._doubted |= not self._firewall.is_untouched()
+        self._must_compare |= not self._firewall.is_untouched()
         text, have = self._firewall.current(self._text)
         refused = f"; {error.what}" if error else ""
         if not self._wanted:
-            return [], [Finding(*self._named, WHY_STALE + refused)] if text else []
+            return [], [Finding(*self._display_name, WHY_STALE + refused)] if text else []
         if text != self._text:
             why = "differs from the desired ruleset" if text else WHY_ABSENT
-            return [Finding(*self._named, why + refused)], []
+            return [Finding(*self._display_name, why + refused)], []
         missing = [
             Finding(*self._name(element, data), ("differs" if element in have else WHY_ABSENT) + refused)
             for element, data in self._wanted.items()
@@ -101,7 +104,7 @@ class RulesetTables:
 
     def held(self) -> Elements:
         """Read the elements that fit the declared sets, whichever version wrote them. Raises KernelError."""
-        found = self._firewall.held().items()
+        found = self._firewall.read_elements().items()
         return {each: data for each, data in found if elements.fits(self._sets[each.set], each.key, data)}
 
     def counters(self, name: str) -> dict[Element, elements.Usage]:
@@ -129,17 +132,17 @@ class RulesetTables:
     def _converge(self) -> list[Named]:
         """Bring the nftables tables to the desired state in one transaction, and return what had differed."""
         if self._inherited is None:
-            held = self._firewall.held()
+            held = self._firewall.read_elements()
             self._inherited = {
                 element: data
                 for element, data in held.items()
                 if element not in self._wanted and elements.fits(self._sets[element.set], element.key, data)
             }
-        wanted, self._doubted = self._inherited | self._wanted, False
+        wanted, self._must_compare = self._inherited | self._wanted, False
         text, have = self._firewall.current(self._text)
         if text != (self._text if wanted else ""):
             self._firewall.set(self._text if wanted else "", wanted)
-            return [self._named]
+            return [self._display_name]
         puts = {element: data for element, data in wanted.items() if have.get(element) != data}
         deletes = {element: data for element, data in have.items() if element not in wanted}
         self._firewall.change(puts, deletes)

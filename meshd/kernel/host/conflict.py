@@ -20,36 +20,38 @@ NTF_USE = 0x01
 NUD_FIXED = rows.NUD_NOARP | rows.NUD_PERMANENT
 
 
-def use(index: int, ip: bytes) -> bytes:
+def resolve_request(index: int, ip: bytes) -> bytes:
     """Pack a request that makes the kernel resolve ``ip`` on a device."""
     return rows.neigh_request(rows.RTM_NEWNEIGH, index, ip, frames.CREATE, NTF_USE)
 
 
-def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+def probe(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Send an ARP or NDP probe for each packed address, from the device ``index``. Raises KernelError.
 
     Cached neighbour entries are deleted first. An address with a permanent entry is not probed; the result
     maps each such address to its MAC.
     """
     fixed = forget(link, index, ips)
-    probes = [use(index, ip) for ip in ips if ip not in fixed]
+    probes = [resolve_request(index, ip) for ip in ips if ip not in fixed]
     failures.check("probing the LAN for an address conflict", link.transact(probes))
     return fixed
 
 
-def answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+def probe_answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Map each probed address that has answered ARP or NDP to its 6-byte MAC. Raises KernelError."""
-    return _known(link, index, ips, rows.NUD_ANSWERED | NUD_FIXED)
+    return _neighbour_macs(link, index, ips, rows.NUD_ANSWERED | NUD_FIXED)
 
 
 def forget(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Delete these addresses' neighbour entries. Keep permanent entries, and return their MACs by address."""
-    fixed = _known(link, index, ips, NUD_FIXED)
+    fixed = _neighbour_macs(link, index, ips, NUD_FIXED)
     link.transact([rows.neigh_request(rows.RTM_DELNEIGH, index, ip) for ip in ips if ip not in fixed])
     return fixed
 
 
-def _known(link: netlink.Netlink, index: int, ips: Sequence[bytes], states: int) -> dict[bytes, bytes]:
+def _neighbour_macs(
+    link: netlink.Netlink, index: int, ips: Sequence[bytes], states: int
+) -> dict[bytes, bytes]:
     """Return the MACs of those addresses whose neighbour entry is in one of ``states``.
 
     Each address is looked up individually, because a dump may have 100,000 entries.

@@ -30,7 +30,7 @@ def read_forwarding(link: netlink.Netlink) -> Forwarding:
     names = {
         seen.ifindex: seen.name
         for seen in linkdump.read(link)
-        if (not linkdump.marked(seen) or is_lan_bridge(seen.alias)) and seen.name != "lo"
+        if (not linkdump.is_marked(seen) or is_lan_bridge(seen.alias)) and seen.name != "lo"
     }
     defaults = [route for route in hostroutes.read(link, socket.AF_INET6, table=0) if not route.prefix]
     routed = {index for each in defaults if each.protocol == hostroutes.RTPROT_RA for index in each.devices}
@@ -59,8 +59,8 @@ def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
     found: dict[int, tuple[int, int]] = {}
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
     chunks = link.dump(frames.request(linkdump.RTM_GETLINK, 0, body))
-    for (_, _, index, _, _), said in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
-        conf = frames.within(said, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
+    for (_, _, index, _, _), attrs in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
+        conf = frames.within(attrs, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
         if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):
             values = struct.unpack_from(f"={DEVCONF_ACCEPT_RA + 1}i", conf)
             found[index] = (values[DEVCONF_FORWARDING], values[DEVCONF_ACCEPT_RA])

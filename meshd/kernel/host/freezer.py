@@ -8,7 +8,7 @@ from pathlib import Path
 PROC, CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
 
 
-def holding(inodes: Iterable[int]) -> str:
+def frozen_cgroup(inodes: Iterable[int]) -> str:
     """Return the frozen cgroup of the processes that have these sockets, or "" if any of them can run."""
     wanted = {f"socket:[{inode}]" for inode in inodes}
     groups = [_frozen(each) for each in PROC.glob("[0-9]*") if wanted.intersection(_open_files(each))]

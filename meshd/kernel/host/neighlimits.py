@@ -20,7 +20,7 @@ _STATS = struct.Struct("=11Q")  # struct ndt_stats; its last field is table_full
 class NeighLimit(NamedTuple):
     """The limit of one neighbour table."""
 
-    most: int  # the maximum number of learned entries; permanent entries do not count
+    maximum: int  # the maximum number of learned entries; permanent entries do not count
     refused: int  # how often the table has been full since boot, or 0 if the kernel does not report it
 
 

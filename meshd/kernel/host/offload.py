@@ -81,20 +81,20 @@ def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
 
 def _driver(any_socket: int, name: str) -> str:
     try:
-        told = _ask(any_socket, name, struct.pack("=I", ETHTOOL_GDRVINFO).ljust(_DRVINFO_BYTES, b"\0"))
+        told = _ethtool(any_socket, name, struct.pack("=I", ETHTOOL_GDRVINFO).ljust(_DRVINFO_BYTES, b"\0"))
     except OSError:
         return ""
     return frames.text(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES])
 
 
 def _active(any_socket: int, name: str) -> Iterator[str]:
-    info = _ask(any_socket, name, struct.pack("=IIQI", ETHTOOL_GSSET_INFO, 0, 1 << ETH_SS_FEATURES, 0))
+    info = _ethtool(any_socket, name, struct.pack("=IIQI", ETHTOOL_GSSET_INFO, 0, 1 << ETH_SS_FEATURES, 0))
     (count,) = struct.unpack_from("=I", info, 16)
     head = struct.pack("=III", ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count)
-    strings = _ask(any_socket, name, head + bytes(count * _STRING_BYTES))[len(head) :]
+    strings = _ethtool(any_socket, name, head + bytes(count * _STRING_BYTES))[len(head) :]
     blocks = (count + 31) // 32
     head = struct.pack("=II", ETHTOOL_GFEATURES, blocks)
-    features = _ask(any_socket, name, head + bytes(blocks * _BLOCK.size))[len(head) :]
+    features = _ethtool(any_socket, name, head + bytes(blocks * _BLOCK.size))[len(head) :]
     for number in range(count):
         called = frames.text(strings[number * _STRING_BYTES : (number + 1) * _STRING_BYTES])
         _, _, active, _ = _BLOCK.unpack_from(features, number // 32 * _BLOCK.size)
@@ -102,7 +102,7 @@ def _active(any_socket: int, name: str) -> Iterator[str]:
             yield called
 
 
-def _ask(any_socket: int, name: str, request: bytes) -> bytes:
+def _ethtool(any_socket: int, name: str, request: bytes) -> bytes:
     buffer = array.array("B", request)
     fcntl.ioctl(any_socket, SIOCETHTOOL, _IFREQ.pack(name.encode(), buffer.buffer_info()[0]))
     return buffer.tobytes()
@@ -120,7 +120,7 @@ def address(devices: Sequence[str]) -> bytes:
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for name in devices:
             with contextlib.suppress(OSError):
-                told = _ask(sock.fileno(), name, head + bytes(LONGEST_MAC))
+                told = _ethtool(sock.fileno(), name, head + bytes(LONGEST_MAC))
                 found.append(told[len(head) : len(head) + frames.number(told[4:8])])
         for name in devices[:1]:
             told = fcntl.ioctl(sock, SIOCGIFHWADDR, struct.pack("16s24x", name.encode()))

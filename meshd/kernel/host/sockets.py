@@ -47,7 +47,7 @@ def listeners() -> list[Listener]:
     except OSError as error:
         if error.errno in _UNKNOWN:
             return []  # the kernel lacks sock_diag
-        raise failures.about("reading sockets", error) from None
+        raise failures.with_context("reading sockets", error) from None
     found: list[Listener] = []
     with closing(link):
         for protocol, family in itertools.product(_STATES, (socket.AF_INET, socket.AF_INET6)):

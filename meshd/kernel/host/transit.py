@@ -38,7 +38,7 @@ class Transit:
         routers = _routers(version, _devices())
         self._limit({*self._versions(), version})  # first, so that the host never forwards without the table
         try:
-            with failures.converted(f"turning on IPv{version} forwarding"):
+            with failures.as_kernel_error(f"turning on IPv{version} forwarding"):
                 self._switch_on(version, routers)
         finally:
             self._limit(self._versions())
@@ -75,7 +75,7 @@ class Transit:
         """Turn off the forwarding that meshd has turned on, and delete the table. Raises KernelError."""
         guards = [name for name, _ in self._firewall.socket.tables() if name.endswith(f"_{self._guard.name}")]
         shared = sum(map(names.is_our_table, guards)) > 1  # another cluster on this host forwards too
-        with failures.converted("turning off forwarding"):
+        with failures.as_kernel_error("turning off forwarding"):
             for version in () if shared else self._versions():
                 routers, redirects = _routers(version, _devices()), _read(version, "all", "accept_redirects")
                 _write(version, "all", "forwarding", 0)
@@ -122,7 +122,7 @@ def _path(version: int, device: str, setting: str) -> Path:
 def _read(version: int, device: str, setting: str) -> int | None:
     """Return a setting, or None if the kernel lacks it or the device is gone. Raises KernelError."""
     with (
-        failures.converted("reading the forwarding settings"),
+        failures.as_kernel_error("reading the forwarding settings"),
         suppress(FileNotFoundError, NotADirectoryError),
     ):
         return int(_path(version, device, setting).read_text())

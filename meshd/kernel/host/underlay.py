@@ -21,7 +21,7 @@ from meshd.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTA_PREFSRC, RTM_GETR
 from meshd.model import text_ip
 from meshd.plan import names
 from meshd.plan.host import ownaddress
-from meshd.plan.host.ownaddress import AddressCriteria, Held
+from meshd.plan.host.ownaddress import AddressCriteria, LocalAddress
 from meshd.state.addresses.layout import Prefix
 
 INWARD = ("dummy", "vxlan")
@@ -42,9 +42,9 @@ class Underlay(msgspec.Struct, frozen=True):
     routes: tuple[str, ...]  # the destination prefixes in the host's main routing table, sorted
     # The names of the devices through which overlay packets leave, and of the devices below those (bond
     # ports, VLAN parents).
-    cards: tuple[str, ...] = ()
+    nics: tuple[str, ...] = ()
     up: bool = True  # the device that has the host's address is up and has a carrier
-    held: tuple[Held, ...] = ()  # all addresses of this host
+    held: tuple[LocalAddress, ...] = ()  # all addresses of this host
 
 
 class HostRoute(NamedTuple):
@@ -71,14 +71,14 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     held = addresses.read(link)
-    ours = _ours(devices, mark)
+    ours = _own_ifindexes(devices, mark)
     numbers = {seen.name: index for index, seen in devices.items()}
 
-    def source(destination: bytes, card: str) -> bytes | None:
-        return source_towards(link, destination, numbers[card] if card else 0)
+    def source(destination: bytes, nic: str) -> bytes | None:
+        return source_towards(link, destination, numbers[nic] if nic else 0)
 
-    here = _with_masters(wanted.card if wanted.bind is None else wanted.bind, devices)
-    told = _told(held, devices, ours, here)
+    here = _with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
+    told = _candidates(held, devices, ours, here)
     ip = ownaddress.choose(wanted, told, source)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
@@ -91,9 +91,9 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
         out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
-    cards = offload.stack(devices.values(), leave_by)
+    nics = offload.stack(devices.values(), leave_by)
     return Underlay(
-        str(ipaddress.ip_address(ip)), holder.name, mtu, prefixes, tuple(cards), holder.running, tuple(told)
+        str(ipaddress.ip_address(ip)), holder.name, mtu, prefixes, tuple(nics), holder.running, tuple(told)
     )
 
 
@@ -125,9 +125,9 @@ def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
     return found
 
 
-def _told(
+def _candidates(
     held: Iterable[addresses.AddressInfo], devices: Mapping[int, LinkInfo], ours: set[int], here: set[int]
-) -> list[Held]:
+) -> list[LocalAddress]:
     """Convert the host's addresses into the candidates from which ownaddress.choose picks one."""
     bridged = {seen.master for seen in devices.values() if seen.kind not in ("veth", "tun", "vxlan")}
     inward = {
@@ -136,10 +136,10 @@ def _told(
         if seen.name == "lo" or seen.kind in INWARD or (seen.kind == "bridge" and index not in bridged)
     }
     return [
-        Held(
+        LocalAddress(
             ip=each.ip,
             prefix=each.prefix,
-            card=devices[each.ifindex].name,
+            nic=devices[each.ifindex].name,
             here=each.ifindex in here,
             lasting=each.lasting,
             outward=each.ifindex not in ours | inward,
@@ -149,7 +149,7 @@ def _told(
     ]
 
 
-def _ours(devices: Mapping[int, LinkInfo], mark: str) -> set[int]:
+def _own_ifindexes(devices: Mapping[int, LinkInfo], mark: str) -> set[int]:
     """Return the ifindexes of the devices of this cluster's networks."""
     return {
         index
@@ -162,7 +162,7 @@ def _host_routes(
     routes: Iterable[hostroutes.RouteInfo], devices: Mapping[int, LinkInfo], mark: str
 ) -> Iterator[HostRoute]:
     """Yield the host's routes, excluding default routes and those of meshd's networks."""
-    excluded = _ours(devices, mark) | {index for index, seen in devices.items() if seen.name == "lo"}
+    excluded = _own_ifindexes(devices, mark) | {index for index, seen in devices.items() if seen.name == "lo"}
     for route in routes:
         if not route.prefix or (route.devices and set(route.devices) <= excluded):
             continue

@@ -31,22 +31,23 @@ class Uplink(NamedTuple):
 def read() -> list[Uplink]:
     """Return the host's global addresses, except those of loopback and meshd. Raises KernelError."""
     found = []
-    with failures.converted("reading the host's uplinks"), closing(netlink.Netlink()) as link:
+    with failures.as_kernel_error("reading the host's uplinks"), closing(netlink.Netlink()) as link:
         devices = interfaces.names()
-        usual = {size: _way_out(link, far) for size, far in _FAR.items()}
+        usual = {size: _egress_ifindex(link, far) for size, far in _FAR.items()}
         for each in addresses.read(link):
             device, size = devices.get(each.ifindex, "lo"), len(each.ip)
             if each.scope != addresses.SCOPE_GLOBAL or device == "lo" or names.is_ours(device):
                 continue
             is_second = (
-                usual[size] not in (0, each.ifindex) and _way_out(link, _FAR[size], each.ip) == each.ifindex
+                usual[size] not in (0, each.ifindex)
+                and _egress_ifindex(link, _FAR[size], each.ip) == each.ifindex
             )
             is_strict = is_second and size == 4 and max(map(_rp_filter, ("all", device))) == STRICT
             found.append(Uplink(device, each.ip, is_second, is_strict))
     return found
 
 
-def _way_out(link: netlink.Netlink, destination: bytes, source: bytes = b"") -> int:
+def _egress_ifindex(link: netlink.Netlink, destination: bytes, source: bytes = b"") -> int:
     """Return the ifindex through which the host routes a packet, or 0 if it has no route."""
     body = hostroutes.header(frames.family(destination), 8 * len(destination), source_bits=8 * len(source))
     body += frames.attribute(hostroutes.RTA_DST, destination)
@@ -54,8 +55,8 @@ def _way_out(link: netlink.Netlink, destination: bytes, source: bytes = b"") -> 
     (answer,) = link.get([frames.request(hostroutes.RTM_GETROUTE, 0, body)])
     if isinstance(answer, KernelError):
         return 0
-    said = frames.attributes(answer, frames.HEADER_BYTES + hostroutes.RTMSG.size)
-    return frames.number(said.get(hostroutes.RTA_OIF))
+    attrs = frames.attributes(answer, frames.HEADER_BYTES + hostroutes.RTMSG.size)
+    return frames.number(attrs.get(hostroutes.RTA_OIF))
 
 
 def _rp_filter(device: str) -> int:

@@ -36,22 +36,22 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
     """
     return [
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),
-        Instruction(_JUMP_EQ, 2, 0, _as_read("=H", RTM_NEWNEIGH)),
-        Instruction(_JUMP_EQ, 12, 0, _as_read("=H", RTM_NEWROUTE)),
-        Instruction(_JUMP_EQ, 11, 14, _as_read("=H", RTM_DELROUTE)),
+        Instruction(_JUMP_EQ, 2, 0, _as_bpf_loads("=H", RTM_NEWNEIGH)),
+        Instruction(_JUMP_EQ, 12, 0, _as_bpf_loads("=H", RTM_NEWROUTE)),
+        Instruction(_JUMP_EQ, 11, 14, _as_bpf_loads("=H", RTM_DELROUTE)),
         Instruction(_LD_BYTE, 0, 0, _FAMILY_AT),
         Instruction(_JUMP_EQ, 7, 0, AF_BRIDGE),
         # The event is a new neighbour entry: check its sender, state and flags.
         Instruction(_LD_WORD, 0, 0, _PORT_AT),
-        Instruction(_JUMP_EQ, 9, 0, _as_read("=I", port_id)),
+        Instruction(_JUMP_EQ, 9, 0, _as_bpf_loads("=I", port_id)),
         Instruction(_JUMP_EQ, 0, 9, _KERNEL),
         Instruction(_LD_HALF, 0, 0, _STATE_AT),
-        Instruction(_JUMP_ANY, 7, 0, _as_read("=H", NUD_NOARP | NUD_PERMANENT)),
+        Instruction(_JUMP_ANY, 7, 0, _as_bpf_loads("=H", NUD_NOARP | NUD_PERMANENT)),
         Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
         Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
         # The event is a new FDB entry. Drop it if it is for the device that we are filling in bulk.
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
-        Instruction(_JUMP_EQ, 2, 3, _as_read("=I", filled)),
+        Instruction(_JUMP_EQ, 2, 3, _as_bpf_loads("=I", filled)),
         # The event is a route change: keep it only if it has our protocol number.
         Instruction(_LD_BYTE, 0, 0, _PROTOCOL_AT),
         Instruction(_JUMP_EQ, 1, 0, ROUTE_PROTOCOL),
@@ -60,7 +60,7 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
     ]
 
 
-def _as_read(layout: str, value: int) -> int:
+def _as_bpf_loads(layout: str, value: int) -> int:
     """Return the number that BPF's big-endian load yields for a value stored in native byte order."""
     return int.from_bytes(struct.pack(layout, value), "big")
 

@@ -118,7 +118,7 @@ def parse(chunks: Iterable[bytes], kind: int, head: struct.Struct) -> Iterator[P
     return ((head.unpack_from(body), attributes(body, head.size)) for body in messages(chunks, kind))
 
 
-def alike(chunk: bytes) -> int:
+def uniform_length(chunk: bytes) -> int:
     """Return the message length if all messages in a buffer have equal length, type and flags, else 0."""
     length: int = HEADER.unpack_from(chunk)[0] if len(chunk) >= HEADER_BYTES else 0
     if length < HEADER_BYTES or length % 4 or len(chunk) % length:

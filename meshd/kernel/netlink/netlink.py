@@ -88,7 +88,7 @@ class _Answers:
                 self.replies[answered - self._first] = chunk[start:end]
                 continue
             if _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]:
-                self.errors[answered - self._first] = _refusal(chunk, start, end, flags)
+                self.errors[answered - self._first] = _parse_error(chunk, start, end, flags)
             if answered == self._last:
                 return True
         return False
@@ -108,7 +108,7 @@ class Netlink:
         # The socket's netlink port id. The kernel puts it into the events for changes made through this
         # socket.
         self.port_id: int = self._sock.getsockname()[0]
-        self._next = 1
+        self._next_sequence = 1
         self._buffer = bytearray(_RECEIVE_BYTES)
 
     def close(self) -> None:
@@ -125,7 +125,7 @@ class Netlink:
         try:
             fd = fcntl.ioctl(self._sock, SIOCGSKNS)
         except OSError as error:
-            raise _failed(error) from None
+            raise _socket_error(error) from None
         try:
             yield fd
         finally:
@@ -142,7 +142,7 @@ class Netlink:
         except OSError as error:
             if error.errno == errno.ENODEV:
                 return None
-            raise _failed(error) from None
+            raise _socket_error(error) from None
         return int(_IFREQ.unpack(found)[1])
 
     def transact(self, messages: Sequence[bytes]) -> list[KernelError | None]:
@@ -160,7 +160,7 @@ class Netlink:
     def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
         """Like ``transact``, but ``data`` holds ``count`` equally long requests, sent ``batch`` at a time."""
         size = len(data) // count
-        errors = self._ask(data, [size] * count, batch * size).errors
+        errors = self._send_and_read(data, [size] * count, batch * size).errors
         return [errors.get(index) for index in range(count)] if errors else [None] * count
 
     def atomically(
@@ -173,7 +173,7 @@ class Netlink:
         on the last request and not on ``end``, because kernels before 6.10 never acknowledge ``end``.
         """
         for _, batch in [(0, messages)] if whole else _batches(messages):
-            first = self._number(len(batch) + 2)
+            first = self._allocate_sequence(len(batch) + 2)
             data = bytearray(b"".join([begin, *batch, end]))
             _number_all(data, [*map(len, [begin, *batch, end])], first)
             data[len(data) - len(end) - len(batch[-1]) + 6] |= frames.ACK
@@ -186,7 +186,7 @@ class Netlink:
                     pass
             except OSError as error:
                 self._drain(answers)
-                answers.errors.setdefault(0, _failed(error))
+                answers.errors.setdefault(0, _socket_error(error))
             if answers.errors:
                 return list(answers.errors.values())
         return []
@@ -240,7 +240,7 @@ class Netlink:
                         return whole
         except OSError as error:
             self._drain(_Answers(1, 0))
-            raise _failed(error) from None
+            raise _socket_error(error) from None
 
     def begin_dump(self, message: bytes) -> int:
         """Send a dump request, and return its sequence number. Raises OSError.
@@ -248,7 +248,7 @@ class Netlink:
         Each read makes the kernel queue the dump's next buffer. So the socket is empty only at the end of the
         dump (net/netlink/af_netlink.c, netlink_recvmsg).
         """
-        number = self._number(1)
+        number = self._allocate_sequence(1)
         data = bytearray(message)
         kind, flags = struct.unpack_from("=HH", data, 4)
         frames.HEADER.pack_into(data, 0, len(data), kind, flags | frames.DUMP, number, 0)
@@ -256,14 +256,14 @@ class Netlink:
         return number
 
     def _exchange(self, batch: Sequence[bytes]) -> _Answers:
-        return self._ask(bytearray(b"".join(batch)), [*map(len, batch)])
+        return self._send_and_read(bytearray(b"".join(batch)), [*map(len, batch)])
 
-    def _ask(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
+    def _send_and_read(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
         """Send concatenated requests and read the answers.
 
         If ``cut`` is not 0, ``data`` is sent as datagrams of ``cut`` bytes each.
         """
-        first = self._number(len(sizes))
+        first = self._allocate_sequence(len(sizes))
         _number_all(data, sizes, first)
         data[len(data) - sizes[-1] + 6] |= frames.ACK
         answers = _Answers(first, first + len(sizes) - 1)
@@ -277,7 +277,7 @@ class Netlink:
         except OSError as error:
             # Acknowledgements were lost (ENOBUFS) or nothing was sent. Requests without an answer count as
             # failed; the next reconciliation finds out whether they took effect.
-            lost = _failed(error)
+            lost = _socket_error(error)
             self._drain(answers)
             unanswered = (index for index in range(len(sizes)) if index not in answers.replies)
             answers.errors = {index: answers.errors.get(index, lost) for index in unanswered}
@@ -296,11 +296,11 @@ class Netlink:
                 if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):
                     return
 
-    def _number(self, count: int) -> int:
-        if self._next + count >= 1 << 32:
-            self._next = 1
-        first = self._next
-        self._next += count
+    def _allocate_sequence(self, count: int) -> int:
+        if self._next_sequence + count >= 1 << 32:
+            self._next_sequence = 1
+        first = self._next_sequence
+        self._next_sequence += count
         return first
 
     def send(self, data: bytes | bytearray) -> None:
@@ -345,7 +345,7 @@ def first_of_dump(message: bytes) -> bytes:
             link.begin_dump(message)
             return dump_piece(next(mmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
     except OSError as error:
-        raise _failed(error) from None
+        raise _socket_error(error) from None
 
 
 class DumpPiece(NamedTuple):
@@ -359,11 +359,11 @@ class DumpPiece(NamedTuple):
 def dump_piece(chunk: bytes) -> DumpPiece:
     """Check a dump's buffer for an interruption and for the end marker. Raises KernelError on an error."""
     interrupted = False
-    for kind, flags, start, end in frames.split(chunk[: frames.alike(chunk) or len(chunk)]):
+    for kind, flags, start, end in frames.split(chunk[: frames.uniform_length(chunk) or len(chunk)]):
         interrupted |= bool(flags & frames.DUMP_INTR)
         if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):
             if end - start >= 20 and _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0] < 0:
-                raise _refusal(chunk, start, end, flags)
+                raise _parse_error(chunk, start, end, flags)
             return DumpPiece(chunk[:start], interrupted, last=True)
     return DumpPiece(chunk, interrupted, last=False)
 
@@ -397,7 +397,7 @@ def _batches(messages: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]
         start += len(batch)
 
 
-def _refusal(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
+def _parse_error(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
     """Build an error from the errno and message in an NLMSG_ERROR or a failed NLMSG_DONE."""
     code = -_SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]
     words = os.strerror(code)
@@ -410,6 +410,6 @@ def _refusal(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
     return KernelError("the kernel refused", errno=code, words=words)
 
 
-def _failed(error: OSError) -> KernelError:
+def _socket_error(error: OSError) -> KernelError:
     code = error.errno or errno.EIO
     return KernelError("talking to the kernel", errno=code, words=os.strerror(code))

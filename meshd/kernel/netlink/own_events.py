@@ -17,7 +17,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from meshd.plan.changes.devices import differing
+from meshd.plan.changes.devices import differing_fields
 from meshd.plan.objects import Link
 
 # The most events for our own FDB, neighbour and address changes that we wait for at once. At this limit we
@@ -46,17 +46,19 @@ class OwnEvents:
     """Remembers meshd's kernel changes, so that their netlink events are not attributed to other programs."""
 
     def __init__(self) -> None:
-        self.listens = False  # whether anyone reads kernel events; if not, our changes are not remembered
-        self.at_work = False  # whether the worker thread is applying changes to the kernel right now
+        self.has_listener = (
+            False  # whether anyone reads kernel events; if not, our changes are not remembered
+        )
+        self.is_applying = False  # whether the worker thread is applying changes to the kernel right now
         self.fill: Callable[[int], None] | None = None
         """A callback that makes the socket filter drop the events for new FDB entries on one device.
 
         It takes the device's ifindex, or 0 to stop dropping events.
         """
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
-        # ``_noted`` counts the events that we have expected, and ``_taken`` those that have arrived. The
-        # worker thread increments the first, and the event loop the second.
-        self._noted = self._taken = 0
+        # ``_expected_count`` counts the events that we have expected, and ``_matched_count`` those that have
+        # arrived. The worker thread increments the first, and the event loop the second.
+        self._expected_count = self._matched_count = 0
         self._sorts_max = _SORTS_MAX
         self._devices: dict[str, tuple[Link | None, float]] = {}
         self._devices_max = _DEVICES_MAX
@@ -68,7 +70,7 @@ class OwnEvents:
         """Register the netlink port id of one of our sockets."""
         self._ports.add(port_id)
 
-    def child(self, process_id: int) -> None:
+    def register_child(self, process_id: int) -> None:
         """Register the pid of an nft process that we started.
 
         The kernel uses a process's pid as the port id of its first netlink socket, so the pid identifies
@@ -94,16 +96,16 @@ class OwnEvents:
         finally:
             fill(0)
 
-    def row(self, note: RowNote) -> None:
+    def expect_entry(self, note: RowNote) -> None:
         """Expect the event for an FDB entry, neighbour entry or address that we are about to change."""
         sort, put, index, address, lead = note
         self.run(sort, put, index, (address,), lead)
 
     def rows(self, notes: Iterable[RowNote]) -> None:
         """Expect the events for FDB entries, neighbour entries or addresses that we are about to change."""
-        if self.listens:
+        if self.has_listener:
             for note in notes:
-                self.row(note)
+                self.expect_entry(note)
 
     def run(self, sort: str, put: bool, index: int, addresses: Collection[bytes], lead: Lead) -> None:
         """Expect the events for many FDB entries, neighbour entries or addresses on the ifindex ``index``.
@@ -111,10 +113,10 @@ class OwnEvents:
         ``sort`` is their kind, and ``put`` is False for deletions. ``addresses`` holds their MACs or IPs.
         ``lead`` is the value that they all have, such as the remote VTEP of FDB entries.
         """
-        if not self.listens:
+        if not self.has_listener:
             return
-        if self._noted - self._taken >= ECHOES_MAX:
-            self._rows, self._noted, self._taken = {}, 0, 0
+        if self._expected_count - self._matched_count >= ECHOES_MAX:
+            self._rows, self._expected_count, self._matched_count = {}, 0, 0
         filed = sort, put, index, lead
         noted = self._rows.get(filed)
         if noted is None:
@@ -124,30 +126,30 @@ class OwnEvents:
             noted = self._rows[filed] = set()
         before = len(noted)
         noted.update(addresses)
-        self._noted += len(noted) - before
+        self._expected_count += len(noted) - before
 
-    def runs(
+    def expect_run(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
     ) -> None:
         """Expect the events for many FDB entries on the ifindex ``index`` that point to different hosts.
 
         ``addresses`` holds the entries' MACs, and ``leads`` the remote VTEP for each MAC.
         """
-        if self.listens:
+        if self.has_listener:
             by_lead: dict[Lead, list[bytes]] = {lead: [] for lead in leads}
             for address, lead in zip(addresses, leads, strict=True):
                 by_lead[lead].append(address)
             for lead, some in by_lead.items():
                 self.run(sort, put, index, some, lead)
 
-    def take_row(self, note: RowNote) -> bool:
+    def take_entry(self, note: RowNote) -> bool:
         """Return whether an FDB, neighbour or address event was expected, and if so stop expecting it."""
         sort, put, index, address, lead = note
         noted = self._rows.get((sort, put, index, lead))
         if not noted or address not in noted:
             return False
         noted.discard(address)
-        self._taken += 1
+        self._matched_count += 1
         return True
 
     def device(self, name: str, final: Link | None) -> None:
@@ -156,7 +158,7 @@ class OwnEvents:
         ``final`` is the device's desired state, or None for a deletion. If the kernel refuses the change, no
         event arrives, and the expectation expires after ECHO_DEVICE_S.
         """
-        if self.listens:
+        if self.has_listener:
             now = time.monotonic()
             if len(self._devices) >= self._devices_max:
                 # copy first, because the event loop's thread removes keys concurrently
@@ -168,7 +170,7 @@ class OwnEvents:
 
     def expected(self) -> bool:
         """Return whether we are changing the kernel right now, so that a burst of events is likely."""
-        return self.at_work or (bool(self._devices) and time.monotonic() <= self._until)
+        return self.is_applying or (bool(self._devices) and time.monotonic() <= self._until)
 
     def take_device(self, name: str, state: Link | None) -> bool:
         """Return whether we caused a device event. ``state`` is the device's new state, or None if deleted.
@@ -180,12 +182,12 @@ class OwnEvents:
         if time.monotonic() > until:
             self._devices.pop(name, None)
             return False
-        arrived = state is final if state is None or final is None else not differing(final, state)
+        arrived = state is final if state is None or final is None else not differing_fields(final, state)
         if arrived:
             self._devices.pop(name, None)
         return True
 
-    def leaving(self, name: str) -> bool:
+    def is_deleting(self, name: str) -> bool:
         """Return whether we are deleting a device, which also deletes its addresses and FDB entries."""
         final, until = self._devices.get(name, (None, 0.0))
         return final is None and time.monotonic() <= until
@@ -195,5 +197,5 @@ class OwnEvents:
 
         Call this after the event socket overflowed, because they may be lost.
         """
-        self._rows, self._noted, self._taken = {}, 0, 0
+        self._rows, self._expected_count, self._matched_count = {}, 0, 0
         self._devices.clear()

@@ -66,7 +66,7 @@ class KernelEvent(msgspec.Struct, frozen=True):
     gone: bool = False  # the object was deleted
     mine: bool = False  # this daemon made the change
     row: RowKey | None = None  # for an FDB or neighbour event, the entry's key
-    told: EntryEvent | None = None  # for an FDB or neighbour event, the entry's new value
+    entry: EntryEvent | None = None  # for an FDB or neighbour event, the entry's new value
 
 
 class Overrun(msgspec.Struct, frozen=True):
@@ -84,7 +84,7 @@ class Watch:
 
     def __init__(
         self,
-        echoes: OwnEvents,
+        own_events: OwnEvents,
         *,
         own: bool = False,
         receive_bytes: int = NETLINK_RCVBUF_BYTES,
@@ -92,13 +92,13 @@ class Watch:
         table: str = names.MARK,
     ) -> None:
         self._table = table
-        self._echoes = echoes
+        self._own_events = own_events
         self._own = own
         self._queue: collections.deque[KernelEvent | Overrun] = collections.deque()
         self._sockets: list[socket.socket] = []
         self._buffer = bytearray(_RECEIVE_BYTES)
-        self._more = False  # whether the last read left events in the sockets
-        self._missed = False  # whether events were lost, so that the list of devices may be stale
+        self._has_backlog = False  # whether the last read left events in the sockets
+        self._events_lost = False  # whether events were lost, so that the list of devices may be stale
         self._epoll = select.epoll()
         try:
             self._join(netlink.NETLINK_ROUTE, _GROUPS, receive_bytes, None if own else port_id)
@@ -107,14 +107,14 @@ class Watch:
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
                     raise
-            self._know(_read_devices(netlink.Netlink()))
+            self._set_devices(_read_devices(netlink.Netlink()))
         except OSError as error:
             self.close()
-            raise failures.about("watching the kernel", error) from None
+            raise failures.with_context("watching the kernel", error) from None
         except KernelError:
             self.close()
             raise
-        echoes.listens = True
+        own_events.has_listener = True
 
     def _join(self, protocol: int, groups: tuple[int, ...], receive_bytes: int, port_id: int | None) -> None:
         sock = netlink.open_socket(protocol, receive_bytes)
@@ -122,28 +122,28 @@ class Watch:
         sock.setblocking(False)
         if port_id is not None:
             eventfilter.attach(sock, port_id)
-            self._echoes.fill = functools.partial(eventfilter.attach, sock, port_id)
+            self._own_events.fill = functools.partial(eventfilter.attach, sock, port_id)
         for group in groups:
             sock.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, group)
         self._epoll.register(sock, select.EPOLLIN)
 
-    def _know(self, devices: Iterable[linkdump.LinkInfo]) -> None:
+    def _set_devices(self, devices: Iterable[linkdump.LinkInfo]) -> None:
         self._devices = {seen.ifindex: seen for seen in devices}
         self._ours = {index for index, seen in self._devices.items() if names.is_ours(seen.name)}
 
-    async def _look_again(self) -> None:
+    async def _reload_devices(self) -> None:
         """Reload the list of devices after events were lost.
 
         Reading 1,000 devices takes 50 ms, so a helper thread does the reading. The socket is opened on the
         calling thread, because a helper thread may be in another network namespace.
         """
         with contextlib.suppress(OSError, KernelError):  # retried when the next events arrive
-            self._know(await trio.to_thread.run_sync(_read_devices, netlink.Netlink()))
-            self._missed = False
+            self._set_devices(await trio.to_thread.run_sync(_read_devices, netlink.Netlink()))
+            self._events_lost = False
 
     def close(self) -> None:
         """Close the sockets."""
-        self._echoes.listens, self._echoes.fill = False, None
+        self._own_events.has_listener, self._own_events.fill = False, None
         self._epoll.close()
         for sock in self._sockets:
             sock.close()
@@ -159,17 +159,17 @@ class Watch:
 
     async def __anext__(self) -> KernelEvent | Overrun:
         while not self._queue:
-            if self._missed and not self._more:
-                await self._look_again()
+            if self._events_lost and not self._has_backlog:
+                await self._reload_devices()
             await trio.lowlevel.wait_readable(self._epoll.fileno())
-            if not self._more and self._echoes.expected():
+            if not self._has_backlog and self._own_events.expected():
                 await trio.sleep(EVENT_GATHER_S)
             self._read()
         return self._queue.popleft()
 
     def _read(self) -> None:
         """Queue the pending events, reading at most EVENTS_PER_READ datagrams from each socket."""
-        self._more = False
+        self._has_backlog = False
         for sock, parse in zip(self._sockets, (self._rtnetlink, self._nftables), strict=False):
             for _ in range(EVENTS_PER_READ):
                 try:
@@ -179,8 +179,8 @@ class Watch:
                 except OSError as error:
                     if error.errno != errno.ENOBUFS:
                         raise
-                    self._echoes.forget()
-                    self._missed = True
+                    self._own_events.forget()
+                    self._events_lost = True
                     self._queue.append(Overrun())
                     continue
                 if parse == self._nftables and not self._own and self._is_from_us(self._buffer):
@@ -193,21 +193,21 @@ class Watch:
                     if event is not None and (self._own or not event.mine):
                         self._queue.append(event)
             else:
-                self._more = True
+                self._has_backlog = True
 
     def _is_from_us(self, chunk: bytes | bytearray, start: int = 0) -> bool:
-        return self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4])
+        return self._own_events.is_port(frames.HEADER.unpack_from(chunk, start)[4])
 
     def _rtnetlink(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind in (rows.RTM_NEWNEIGH, rows.RTM_DELNEIGH):
-            return self._row(chunk if end - start == len(chunk) else chunk[start:end])
+            return self._entry_event(chunk if end - start == len(chunk) else chunk[start:end])
         mine = self._is_from_us(chunk, start)
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
             return self._link(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
         if kind in (hostroutes.RTM_NEWROUTE, hostroutes.RTM_DELROUTE):
             index, gone = hostroutes.parse_event(chunk, start, end), kind == hostroutes.RTM_DELROUTE
             name = self._name(index)
-            mine = mine or (gone and self._echoes.leaving(name))
+            mine = mine or (gone and self._own_events.is_deleting(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
         if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new routing rule may bypass WireGuard
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
@@ -221,11 +221,13 @@ class Watch:
             put = kind == addresses.RTM_NEWADDR
             note = ("addr", put, address.ifindex, address.ip, address.prefix)
             name = self._name(address.ifindex)
-            mine = self._echoes.take_row(note) or mine or (not put and self._echoes.leaving(name))
+            mine = (
+                self._own_events.take_entry(note) or mine or (not put and self._own_events.is_deleting(name))
+            )
             return KernelEvent("address", address.ifindex, name, not put, mine)
         return None
 
-    def _row(self, message: bytes) -> KernelEvent | None:
+    def _entry_event(self, message: bytes) -> KernelEvent | None:
         may_be_a_bridges = message[frames.HEADER_BYTES] == rows.AF_BRIDGE
         row = next(rows.parse(message, None if may_be_a_bridges else self._ours), None)
         if row is None or (row.ifindex not in self._ours and row.master not in self._ours):
@@ -248,13 +250,17 @@ class Watch:
             return None
         if fdb:
             where, target = ("master" if row.master else "self"), (row.nhid or row.dst) if put else None
-            noted = self._echoes.take_row((where, put, row.ifindex, row.mac, target))
+            noted = self._own_events.take_entry((where, put, row.ifindex, row.mac, target))
         else:
-            noted = self._echoes.take_row(("neigh", put, row.ifindex, row.dst or b"", None))
+            noted = self._own_events.take_entry(("neigh", put, row.ifindex, row.dst or b"", None))
         name = self._name(row.ifindex)
-        mine = noted or self._echoes.is_port(port_id) or (not put and self._echoes.leaving(name))
+        mine = noted or self._own_events.is_port(port_id) or (not put and self._own_events.is_deleting(name))
         key = rows.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
-        told = EntryEvent(self._says(row), bridge=self._name(row.master)) if put else EntryEvent(gone=True)
+        told = (
+            EntryEvent(self._entry_value(row), bridge=self._name(row.master))
+            if put
+            else EntryEvent(gone=True)
+        )
         index = row.ifindex if row.ifindex in self._ours else row.master
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
@@ -266,7 +272,7 @@ class Watch:
         seen = self._devices.get(row.ifindex)
         return bool(own) and (seen is None or row.mac == seen.mac)
 
-    def _says(self, row: rows.Row) -> FdbTarget | bytes | None:
+    def _entry_value(self, row: rows.Row) -> FdbTarget | bytes | None:
         if row.family != rows.AF_BRIDGE:
             return rows.neigh_mac(row)
         return rows.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
@@ -301,7 +307,7 @@ class Watch:
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
             return None  # a veth's container end, about to be moved; only the host end matters
         state = None if gone else self._link_of(seen)
-        noted = self._echoes.take_device(seen.name, state)
+        noted = self._own_events.take_device(seen.name, state)
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
 
     def _visible(self, seen: linkdump.LinkInfo) -> object:
@@ -313,8 +319,8 @@ class Watch:
     def _nftables(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
-        said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        table = frames.text(said.get(_TABLE_NAME))
+        attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
+        table = frames.text(attrs.get(_TABLE_NAME))
         # The nftables table of a feature has our main table's name, followed by "_" and a suffix.
         if table.partition("_")[0] == self._table:
             return KernelEvent("firewall", mine=self._is_from_us(chunk, start))

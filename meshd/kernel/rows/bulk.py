@@ -16,7 +16,7 @@ class Run(NamedTuple):
 
     data: bytearray  # the concatenated messages
     macs: Sequence[bytes]  # each entry's MAC
-    leads: Sequence[bytes] = ()  # each FDB entry's remote VTEP; empty if all entries have the same target
+    vteps: Sequence[bytes] = ()  # each FDB entry's remote VTEP; empty if all entries have the same target
 
 
 def put_fdb(
@@ -39,7 +39,7 @@ def put_fdb(
             return None
         columns.append((rows.FDB_DST_AT, b"".join(leads)))
     (first,) = rows.put_fdb([(keys[0], targets[0])], index, replace=replace)
-    return Run(_written(first, len(keys), columns), macs, leads)
+    return Run(_repeat_with_fields(first, len(keys), columns), macs, leads)
 
 
 def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]) -> Run | None:
@@ -52,10 +52,10 @@ def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[st
         (rows.NEIGH_IP_AT, b"".join(ips)),
         (rows.NEIGH_IP_AT + len(ips[0]) + rows.ATTRIBUTE_BYTES, b"".join(macs)),
     ]
-    return Run(_written(first, len(keys), columns), macs)
+    return Run(_repeat_with_fields(first, len(keys), columns), macs)
 
 
-def _written(first: bytes, count: int, columns: Sequence[tuple[int, bytes]]) -> bytearray:
+def _repeat_with_fields(first: bytes, count: int, columns: Sequence[tuple[int, bytes]]) -> bytearray:
     """Repeat a message ``count`` times, and overwrite the fields that differ.
 
     ``columns`` has a pair for each such field: the field's offset in the message, and the field's values for

@@ -35,7 +35,7 @@ def read(large: Set[str]) -> Iterator[bytes]:
             for chunk, more in _of_bridge(index):
                 macs += more
                 yield chunk
-            yield from _asked(link, index, list(dict.fromkeys(macs)))  # a MAC is listed once per VLAN
+            yield from _look_up_macs(link, index, list(dict.fromkeys(macs)))  # a MAC is listed once per VLAN
 
 
 def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
@@ -58,7 +58,7 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
             yield chunk, macs
 
 
-def _asked(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
+def _look_up_macs(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
     """Look up these MACs in a device's FDB, and yield the raw answers.
 
     For a MAC that is not in the FDB, the answer is a netlink error message.

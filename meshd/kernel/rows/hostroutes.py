@@ -111,23 +111,23 @@ def read(
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]:
     """Parse the unicast routes in a dump. ``only`` selects one routing table, or all tables if it is 0."""
     found: list[RouteInfo] = []
-    for head, said in frames.parse(chunks, RTM_NEWROUTE, RTMSG):
+    for head, attrs in frames.parse(chunks, RTM_NEWROUTE, RTMSG):
         family, prefix, _, _, table, protocol, _, kind, _ = head
-        if only in (0, frames.number(said.get(RTA_TABLE)) or table) and kind == RTN_UNICAST:
-            ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
-            via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
-            metric = frames.number(said.get(RTA_PRIORITY))
-            metrics, devices = frames.within(said, RTA_METRICS), tuple(_devices(said))
+        if only in (0, frames.number(attrs.get(RTA_TABLE)) or table) and kind == RTN_UNICAST:
+            ip = attrs.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
+            via, source = attrs.get(RTA_GATEWAY, b""), attrs.get(RTA_PREFSRC, b"")
+            metric = frames.number(attrs.get(RTA_PRIORITY))
+            metrics, devices = frames.within(attrs, RTA_METRICS), tuple(_devices(attrs))
             locked = bool(frames.number(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
             mtu = frames.number(metrics.get(RTAX_MTU))
             found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu))
     return found
 
 
-def _devices(said: Mapping[int, bytes]) -> Iterator[int]:
-    if RTA_OIF in said:
-        yield frames.number(said[RTA_OIF])
-    yield from (index for _, _, index, _ in hops(said.get(RTA_MULTIPATH, b"")))
+def _devices(attrs: Mapping[int, bytes]) -> Iterator[int]:
+    if RTA_OIF in attrs:
+        yield frames.number(attrs[RTA_OIF])
+    yield from (index for _, _, index, _ in hops(attrs.get(RTA_MULTIPATH, b"")))
 
 
 def hops(multipath: bytes) -> Iterator[tuple[int, int, int, bytes]]:

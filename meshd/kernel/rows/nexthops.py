@@ -51,8 +51,8 @@ def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
     """Return the ids of this cluster's nexthops. Raises KernelError."""
     chunks = netlink.dump_unless(link, frames.request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED)
     ids = (
-        frames.number(said[NHA_ID])
-        for (_, _, protocol, _, _), said in frames.parse(chunks, RTM_NEWNEXTHOP, NHMSG)
-        if protocol == ROUTE_PROTOCOL and NHA_FDB in said
+        frames.number(attrs[NHA_ID])
+        for (_, _, protocol, _, _), attrs in frames.parse(chunks, RTM_NEWNEXTHOP, NHMSG)
+        if protocol == ROUTE_PROTOCOL and NHA_FDB in attrs
     )
     return {number for number in ids if is_ours(number, vxlan_port)}

@@ -27,7 +27,7 @@ class Prefetch:
 
     def __init__(self, by_mac: Set[str] = frozenset()) -> None:
         self._read: queue.SimpleQueue[bytes | KernelError | None] = queue.SimpleQueue()
-        source = bymac.read(by_mac) if by_mac else _listed()
+        source = bymac.read(by_mac) if by_mac else _dump_fdb()
         self._thread = threading.Thread(target=self._run, args=(source,), name="rows ahead", daemon=True)
         self._thread.start()
 
@@ -38,7 +38,7 @@ class Prefetch:
                 self._read.put(chunk)
             end = None
         except (OSError, KernelError) as error:
-            end = failures.about(READING, error)
+            end = failures.with_context(READING, error)
         finally:
             self._read.put(end)
 
@@ -51,7 +51,7 @@ class Prefetch:
             raise chunk
 
 
-def _listed() -> Iterator[bytes]:
+def _dump_fdb() -> Iterator[bytes]:
     """Yield the buffers of a full FDB dump. Raises OSError, KernelError."""
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE))

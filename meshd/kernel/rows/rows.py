@@ -198,11 +198,11 @@ def fdb_target(row: Row, kind: str) -> FdbTarget | None:
         return (_LOCAL if row.state & NUD_PERMANENT else _ON_PORT) if marked else None
     if row.master and kind == "veth":
         return _LOCAL if row.state & NUD_NOARP else _ON_PORT if marked else None
-    return _leads_to(row.nhid, row.dst) if kind == "vxlan" and marked and not row.master else None
+    return _cached_target(row.nhid, row.dst) if kind == "vxlan" and marked and not row.master else None
 
 
 @functools.lru_cache(_TARGETS_KEPT)
-def _leads_to(nhid: int | None, dst: bytes | None) -> FdbTarget:
+def _cached_target(nhid: int | None, dst: bytes | None) -> FdbTarget:
     """Return a cached FdbTarget.
 
     Sharing saves memory, because 100,000 FDB entries point to only a few hosts.

@@ -143,10 +143,14 @@ class Barrier:
             self._delete_sink(name)
             if linkdump.get(self._netlink, name) is not None:
                 raise failures.name_taken(name)
-        peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.named(want.sink_peer)
+        peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.name_attribute(want.sink_peer)
         requests = [linkwrite.new_device(want.sink, "veth", frames.attribute(linkwrite.VETH_INFO_PEER, peer))]
-        settings = linkwrite.marked(want.device.alias) + linkwrite.sized(SINK_MTU) + linkwrite.NO_LINK_LOCAL
-        for end in map(linkwrite.named, (want.sink, want.sink_peer)):
+        settings = (
+            linkwrite.alias_attribute(want.device.alias)
+            + linkwrite.mtu_attribute(SINK_MTU)
+            + linkwrite.NO_LINK_LOCAL
+        )
+        for end in map(linkwrite.name_attribute, (want.sink, want.sink_peer)):
             requests += [linkwrite.change(end + settings), linkwrite.change(end, up=True)]
         send(self._netlink, requests)  # all in one send, which the kernel completes even if we are killed
         index = self._netlink.index_of(want.sink)
@@ -187,7 +191,7 @@ class Barrier:
 
 
 def _is_sink(seen: linkdump.LinkInfo) -> bool:
-    return seen.kind == "veth" and linkdump.marked(seen)
+    return seen.kind == "veth" and linkdump.is_marked(seen)
 
 
 def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.netlink import frames, netlink
-from meshd.plan.tunnel import Peer, SeenPeer
+from meshd.plan.tunnel import Peer, PeerState
 
 FAMILY = "wireguard"
 GENL_ID_CTRL, CTRL_CMD_GETFAMILY, CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME = 0x10, 3, 1, 2
@@ -35,7 +35,7 @@ _TIME = struct.Struct("=qq")  # struct __kernel_timespec
 _BODY_AT = frames.HEADER_BYTES + _GENLMSGHDR.size
 
 
-class InKernel:
+class KernelWireguard:
     """Configures the kernel WireGuard devices of one namespace. Methods raise KernelError."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class InKernel:
             raise
         return True
 
-    def read(self, name: str) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
+    def read(self, name: str) -> tuple[bytes, int, dict[bytes, PeerState]]:
         """Return a WireGuard device's public key, UDP port and peers."""
         link = self._socket()
         return parse(link.dump(dump_request(self._family, name)))
@@ -87,12 +87,12 @@ class InKernel:
         message type.
         """
         if self._netlink is None:
-            with failures.converted("opening a netlink socket"):
+            with failures.as_kernel_error("opening a netlink socket"):
                 self._netlink = netlink.Netlink(NETLINK_GENERIC)
         if not self._family:
             (answer,) = self._netlink.get([family_request()])
             if isinstance(answer, KernelError):
-                raise failures.about("WireGuard", answer)
+                raise failures.with_context("WireGuard", answer)
             self._family = parse_family(answer)
         return self._netlink
 
@@ -132,21 +132,21 @@ def dump_request(family: int, name: str) -> bytes:
 
 def parse(
     chunks: Iterable[bytes], now: Callable[[], float] = time.time
-) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
+) -> tuple[bytes, int, dict[bytes, PeerState]]:
     """Parse a dump into the device's public key, port and peers. ``now`` returns Unix time in seconds."""
     key, port, peers = b"", 0, dict[bytes, dict[int, bytes]]()
     for chunk in chunks:
         for _, _, start, end in frames.split(chunk):
-            said = frames.attributes(chunk, start + _BODY_AT, end)
-            key = said.get(WGDEVICE_A_PUBLIC_KEY, key)
-            port = frames.number(said.get(WGDEVICE_A_LISTEN_PORT)) or port
-            for peer in map(frames.attributes, frames.array(said.get(WGDEVICE_A_PEERS, b""))):
+            attrs = frames.attributes(chunk, start + _BODY_AT, end)
+            key = attrs.get(WGDEVICE_A_PUBLIC_KEY, key)
+            port = frames.number(attrs.get(WGDEVICE_A_LISTEN_PORT)) or port
+            for peer in map(frames.attributes, frames.array(attrs.get(WGDEVICE_A_PEERS, b""))):
                 # If a peer's allowed IPs do not fit into one message, the next message repeats the peer's
                 # public key with the remaining IPs.
                 begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
                 allowed = begun.get(WGPEER_A_ALLOWEDIPS, b"") + peer.get(WGPEER_A_ALLOWEDIPS, b"")
                 peers[peer[WGPEER_A_PUBLIC_KEY]] = begun | peer | {WGPEER_A_ALLOWEDIPS: allowed}
-    return key, port, {its_key: _seen(peer, now()) for its_key, peer in peers.items()}
+    return key, port, {its_key: _parse_peer(peer, now()) for its_key, peer in peers.items()}
 
 
 def _request(family: int, name: str, more: bytes, command: int = WG_CMD_SET_DEVICE) -> bytes:
@@ -180,12 +180,12 @@ def _sockaddr(ip: bytes, port: int) -> bytes:
     return family + (ip + bytes(8) if len(ip) == 4 else bytes(4) + ip + bytes(4))
 
 
-def _seen(peer: Mapping[int, bytes], now: float) -> SeenPeer:
+def _parse_peer(peer: Mapping[int, bytes], now: float) -> PeerState:
     where = peer.get(WGPEER_A_ENDPOINT, b"")
     entries = map(frames.attributes, frames.array(peer.get(WGPEER_A_ALLOWEDIPS, b"")))
     allowed = [one.get(WGALLOWEDIP_A_IPADDR, b"") for one in entries]
     at, _ = _TIME.unpack(peer.get(WGPEER_A_LAST_HANDSHAKE_TIME, bytes(_TIME.size)))
-    return SeenPeer(
+    return PeerState(
         address=allowed[0] if len(allowed) == 1 else b"",
         endpoint=where[4:8] if len(where) == 16 else where[8:24],
         port=int.from_bytes(where[2:4], "big"),

@@ -14,8 +14,8 @@ from meshd.kernel.devices import linkdump, linkwrite
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses
 from meshd.kernel.wireguard.barrier import Barrier, send
-from meshd.kernel.wireguard.messages import InKernel
-from meshd.kernel.wireguard.userspace import InUserspace
+from meshd.kernel.wireguard.messages import KernelWireguard
+from meshd.kernel.wireguard.userspace import UserspaceWireguard
 from meshd.model import HostId
 from meshd.plan import names
 from meshd.plan.objects import Addr
@@ -37,7 +37,7 @@ class Wireguard:
         self._netlink = link
         self._secret = secret
         self._barrier = Barrier(link)
-        self._in_kernel, self._in_userspace = InKernel(), InUserspace()
+        self._in_kernel, self._in_userspace = KernelWireguard(), UserspaceWireguard()
 
     def close(self) -> None:
         """Close the generic netlink socket."""
@@ -96,7 +96,7 @@ class Wireguard:
 
     def _apply(self, want: Tunnel, steps: Steps) -> None:
         if steps.device:
-            self._settle(want)
+            self._configure_device(want)
         index = self._netlink.index_of(want.name)
         if index is None:
             raise failures.no_device(want.name)
@@ -145,12 +145,12 @@ class Wireguard:
         if seen is not None and _is_ours(seen):
             send(self._netlink, [linkwrite.delete(index=seen.ifindex)], errno.ENODEV)
 
-    def _settle(self, want: Tunnel) -> None:
+    def _configure_device(self, want: Tunnel) -> None:
         seen, device = linkdump.get(self._netlink, want.name), want.device
         if seen is not None and seen.kind != "tun" and not _is_ours(seen):
             raise failures.name_taken(want.name)
-        named = linkwrite.named(want.name)
-        settings = linkwrite.marked(device.alias) + linkwrite.sized(device.mtu) + _NO_MASTER
+        named = linkwrite.name_attribute(want.name)
+        settings = linkwrite.alias_attribute(device.alias) + linkwrite.mtu_attribute(device.mtu) + _NO_MASTER
         # Create the device and set the alias that marks it as ours in one send, which the kernel completes
         # even if the daemon is killed.
         new = [linkwrite.new_device(want.name, "wireguard")] if seen is None else []
@@ -158,7 +158,7 @@ class Wireguard:
         self._wireguard(seen).set_device(want.name, self._secret, device.port)
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
-    def _wireguard(self, seen: linkdump.LinkInfo | None) -> InKernel | InUserspace:
+    def _wireguard(self, seen: linkdump.LinkInfo | None) -> KernelWireguard | UserspaceWireguard:
         """Return the client for the kernel's WireGuard or for wireguard-go, whichever provides the device.
 
         If the device is missing, return the kernel's client.
@@ -172,7 +172,7 @@ def _with_advice(error: KernelError) -> KernelError:
 
 
 def _is_ours(seen: linkdump.LinkInfo) -> bool:
-    return seen.kind == "wireguard" and linkdump.marked(seen)
+    return seen.kind == "wireguard" and linkdump.is_marked(seen)
 
 
 GET_WIREGUARD = (

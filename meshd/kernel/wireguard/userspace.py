@@ -13,7 +13,7 @@ from pathlib import Path
 
 from meshd.errors import KernelError
 from meshd.kernel.wireguard.messages import NEVER
-from meshd.plan.tunnel import Peer, SeenPeer
+from meshd.plan.tunnel import Peer, PeerState
 from meshd.wire.hostkeys import public_key
 
 SOCKETS = Path("/run/wireguard")
@@ -45,17 +45,17 @@ def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
                 answer += more
     except OSError as error:
         raise KernelError(what, errno=error.errno or errno.EIO, words=error.strerror or str(error)) from None
-    said = [(key, value) for key, _, value in (line.partition("=") for line in answer.decode().split())]
-    refused = dict(said).get("errno", "0")
+    attrs = [(key, value) for key, _, value in (line.partition("=") for line in answer.decode().split())]
+    refused = dict(attrs).get("errno", "0")
     if refused != "0":
         raise KernelError(what, errno=abs(int(refused)), words=f"refused with error number {refused}")
-    return said
+    return attrs
 
 
-class InUserspace:
+class UserspaceWireguard:
     """Configures wireguard-go's devices. Methods raise KernelError."""
 
-    def read(self, name: str) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
+    def read(self, name: str) -> tuple[bytes, int, dict[bytes, PeerState]]:
         """Return a WireGuard device's public key, UDP port and peers."""
         return parse(ask(name, ["get=1"]))
 
@@ -85,34 +85,34 @@ def _peer(key: bytes, peer: Peer) -> list[str]:
 
 def parse(
     lines: Iterable[tuple[str, str]], now: Callable[[], float] = time.time
-) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
+) -> tuple[bytes, int, dict[bytes, PeerState]]:
     """Parse the answer to "get=1" into the device's public key, port and peers. ``now`` returns Unix time."""
     device, *others = _by_peer(lines)
-    peers = {bytes.fromhex(said["public_key"]): _seen(said, now()) for said in others}
+    peers = {bytes.fromhex(attrs["public_key"]): _parse_peer(attrs, now()) for attrs in others}
     secret = bytes.fromhex(device.get("private_key", ""))
     return public_key(secret) if secret else b"", int(device.get("listen_port", 0)), peers
 
 
 def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
     """Split an answer into the device's settings, followed by each peer's."""
-    said: dict[str, str] = {}
+    attrs: dict[str, str] = {}
     for key, value in lines:
         if key == "public_key":
-            yield said
-            said = {}
+            yield attrs
+            attrs = {}
         # A peer should have only one allowed IP. If it has several, report "", which differs from the desired
         # value and so makes meshd rewrite the peer.
-        said[key] = "" if key == "allowed_ip" and key in said else value
-    yield said
+        attrs[key] = "" if key == "allowed_ip" and key in attrs else value
+    yield attrs
 
 
-def _seen(said: Mapping[str, str], now: float) -> SeenPeer:
-    host, _, port = said.get("endpoint", "").rpartition(":")
-    allowed, at = said.get("allowed_ip", "").partition("/")[0], int(said.get("last_handshake_time_sec", 0))
-    return SeenPeer(
+def _parse_peer(attrs: Mapping[str, str], now: float) -> PeerState:
+    host, _, port = attrs.get("endpoint", "").rpartition(":")
+    allowed, at = attrs.get("allowed_ip", "").partition("/")[0], int(attrs.get("last_handshake_time_sec", 0))
+    return PeerState(
         address=ipaddress.ip_address(allowed).packed if allowed else b"",
         endpoint=ipaddress.ip_address(host.strip("[]")).packed if host else b"",
         port=int(port or 0),
-        keepalive=int(said.get("persistent_keepalive_interval", 0)),
+        keepalive=int(attrs.get("persistent_keepalive_interval", 0)),
         silent_s=now - at if at else NEVER,
     )

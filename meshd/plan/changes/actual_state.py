@@ -24,7 +24,7 @@ class ActualState:
         """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
         before, self.kernel = self.kernel, found
         self._fdb_by_port = _fdb_by_port(found)
-        self.unwanted = kernels.beyond(found, wanted)
+        self.unwanted = kernels.difference(found, wanted)
         return before
 
     def share_entries(self, wanted: Kernel) -> None:
@@ -40,7 +40,7 @@ class ActualState:
             read.fdb, have.fdb = have.fdb, wanted.fdb
         if not self.unwanted.neigh:
             read.neigh, have.neigh = have.neigh, wanted.neigh
-        kernels.let_go(read)
+        kernels.clear_gradually(read)
 
     def record_entries(self, kind: type, written: Iterable[Any]) -> None:
         """Record written FDB or neighbour entries, whose ops all have the type ``kind``."""
@@ -58,7 +58,7 @@ class ActualState:
         if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
             self.record_entries(type(op), [op])
             return
-        kernels.carry_out(self.kernel, op)
+        kernels.apply_op(self.kernel, op)
         if isinstance(op, ops.PutRows):
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.RenameLink):
@@ -67,7 +67,7 @@ class ActualState:
                 kernels.subtract(self.unwanted, part.kernel)
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.Delete):
-            kernels.carry_out(self.unwanted, op)
+            kernels.apply_op(self.unwanted, op)
         elif isinstance(op, ops.SetFirewall):
             self.unwanted.firewall, self.unwanted.elements = "", {}
 

@@ -56,7 +56,7 @@ class DesiredState:
         wanted = desired.merged(view, self.parts)
         self._firewall = wanted.firewall
         self._members = desired.member_elements(view) if wanted.firewall else {}
-        self.removed = kernels.overlap(self.removed, found)
+        self.removed = kernels.intersection(self.removed, found)
         return wanted
 
     def update(
@@ -87,8 +87,8 @@ class DesiredState:
 
     def to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
         """Return the desired objects that an update affects, and their counterparts in the kernel."""
-        wanted, actual = delta.wanted, kernels.overlap(have, delta.previous)
-        kernels.join(actual, kernels.overlap(have, wanted))
+        wanted, actual = delta.wanted, kernels.intersection(have, delta.previous)
+        kernels.join(actual, kernels.intersection(have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self.parts.values())
             if not elements.device(element) and any(element in each for each in others):
@@ -115,7 +115,7 @@ class DesiredState:
         part, rows = self.parts.get(network_id), Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
             return True  # this host has no endpoint of the network, so it needs no entries for remote ones
-        if part is None or part.unknown or not (part.local or part.served):
+        if part is None or part.unknown or not (part.local or part.has_services):
             return False
         if network_id not in view.networks or view.me not in view.hosts:
             return False
@@ -167,9 +167,9 @@ class DesiredState:
         if part.local.keys() <= removed:
             return False
         network, before, after = view.networks[part.id], Kernel(), Kernel()
-        was = bool(part.own), bool(part.publishing)
+        was = bool(part.host_access), bool(part.publishing)
         for id_, endpoint in endpoints.items():
-            kernels.join(before, part.ends.pop(id_, Kernel()))
+            kernels.join(before, part.local_objects.pop(id_, Kernel()))
             if id_ in part.local:
                 remove_local(part, id_)
             if endpoint is not None:
@@ -177,7 +177,7 @@ class DesiredState:
                     return False  # another endpoint in this batch has the same MAC or address
                 add_local(part, id_, endpoint)
                 kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
-        now, host = (bool(part.own), bool(part.publishing)), names.host(part.id)
+        now, host = (bool(part.host_access), bool(part.publishing)), names.host(part.id)
         if now != was:
             kernels.join(before, part.devices)
             part.devices = desired.devices(view, part, network)
@@ -205,7 +205,7 @@ class DesiredState:
         if not (before.unknown and network_id in view.networks):
             kernels.join(self.removed, _locally_removed(before.kernel, part.kernel))
         kernels.subtract(self.removed, part.kernel)
-        kernels.let_go(before.kernel)
+        kernels.clear_gradually(before.kernel)
 
     def _add_firewall(self, view: View, have: Kernel, wanted: Kernel, actual: Kernel) -> None:
         """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
@@ -268,7 +268,7 @@ def _locally_removed(before: Kernel, after: Kernel) -> Kernel:
     """
     if not after.links:
         return msgspec.structs.replace(before, firewall="")
-    gone = kernels.beyond(msgspec.structs.replace(before, fdb={}, neigh={}), after)
+    gone = kernels.difference(msgspec.structs.replace(before, fdb={}, neigh={}), after)
     return Kernel(
         routes=gone.routes,
         addrs={addr: None for addr in gone.addrs if addr.dev.startswith(names.SHIM)},

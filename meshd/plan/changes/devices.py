@@ -16,7 +16,7 @@ _OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local", "quiet
 """The fields of Link that are not compared if their desired value is None, False or 0."""
 
 
-def differing(want: Link, have: Link) -> list[str]:
+def differing_fields(want: Link, have: Link) -> list[str]:
     """Return the fields in which a device differs."""
     return [
         field
@@ -28,42 +28,42 @@ def differing(want: Link, have: Link) -> list[str]:
     ]
 
 
-def differences(want: Link, have: Link) -> str:
+def describe_differences(want: Link, have: Link) -> str:
     """Describe how a device differs from its desired state, or return "" if it does not."""
-    return _told(want, have, differing(want, have))
+    return _describe_fields(want, have, differing_fields(want, have))
 
 
-def why_remake(want: Link, have: Link) -> str:
+def why_recreate(want: Link, have: Link) -> str:
     """Describe the differences that require recreating a device, or return "" if it can be adjusted.
 
     The kernel cannot change a device's kind, a VXLAN device's VNI, port or address family, or the parent and
     mode of a --host-access macvlan.
     """
     fixed = ["kind", "parent", "mode"] if want.parent else ["kind"]
-    told = _told(want, have, [field for field in differing(want, have) if field in fixed])
+    told = _describe_fields(want, have, [field for field in differing_fields(want, have) if field in fixed])
     if told or want.vxlan is None or have.vxlan is None:
         return told
     fixed = ["vni", "port"]
     if len(want.vxlan.local) != len(have.vxlan.local):
         fixed.append("local")
-    return _told(want.vxlan, have.vxlan, fixed)
+    return _describe_fields(want.vxlan, have.vxlan, fixed)
 
 
-def is_not(found: str, desired: str) -> str:
+def describe_mismatch(found: str, desired: str) -> str:
     """Describe a value that differs from the desired one."""
     return f"is {found}, should be {desired}"
 
 
-def _told(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
+def _describe_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
     told = []
     for field in fields:
         desired, found = getattr(want, field), getattr(have, field)
         if desired == found:
             continue
         if isinstance(found, msgspec.Struct) and isinstance(desired, msgspec.Struct):
-            told.append(_told(desired, found, desired.__struct_fields__))
+            told.append(_describe_fields(desired, found, desired.__struct_fields__))
         else:
-            told.append(f"{field} {is_not(_show(found), _show(desired))}")
+            told.append(f"{field} {describe_mismatch(_show(found), _show(desired))}")
     return "; ".join(told)
 
 

@@ -14,9 +14,9 @@ import msgspec
 
 from meshd.plan import names
 from meshd.plan.changes import kernels, kinds, ops
-from meshd.plan.changes.devices import differing, why_remake
+from meshd.plan.changes.devices import differing_fields, why_recreate
 from meshd.plan.changes.ops import Op
-from meshd.plan.changes.rowevents import recreated
+from meshd.plan.changes.rowevents import recreate_ops
 from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTarget, Kernel, made_by_attach
 
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
@@ -43,10 +43,10 @@ def diff(
     if renamed:
         actual = msgspec.structs.replace(actual)
         kernels.rename(actual, renamed)
-    loss = _Loss(desired, actual)
+    loss = _DroppedEntries(desired, actual)
     todo: list[Op] = [*_firewall(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
-    todo += [*_links(desired, actual, loss), *_on_devices(desired, actual, loss)]
+    todo += [*_links(desired, actual, loss), *_addresses_and_routes(desired, actual, loss)]
     if in_bulk and len(desired.fdb) >= MANY_ROWS and not (actual.fdb or actual.neigh or loss.absent):
         todo.append(ops.PutRows(desired.fdb, desired.neigh))
     else:
@@ -54,7 +54,7 @@ def diff(
     if deletions:
         todo += _deletions(desired, actual, _without_lan_bridges(actual, gone), loss)
     elif gone is not None:
-        todo += _deletions(desired, actual, kernels.overlap(actual, gone), loss)
+        todo += _deletions(desired, actual, kernels.intersection(actual, gone), loss)
     return todo
 
 
@@ -89,7 +89,7 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
     return found
 
 
-class _Loss:
+class _DroppedEntries:
     """Predicts which FDB and neighbour entries the kernel will drop when devices are changed.
 
     It also lists the missing devices that the reconciler cannot create.
@@ -106,8 +106,8 @@ class _Loss:
             if made_by_attach(want) and (have is None or have.kind != want.kind):
                 self.absent.add(name)
             elif have is not None:
-                fields = differing(want, have)
-                if why_remake(want, have):
+                fields = differing_fields(want, have)
+                if why_recreate(want, have):
                     self.remade.add(name)
                 if "mac" in fields:
                     self.renumbered.add(name)
@@ -131,23 +131,23 @@ def _firewall(desired: Kernel, actual: Kernel) -> Iterator[Op]:
                 yield ops.PutElement(element, data)
 
 
-def _links(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
+def _links(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     for want in sorted(desired.links.values(), key=lambda link: (LINK_ORDER[link.kind], link.name)):
         have = actual.links.get(want.name)
         if have is None:
             if not made_by_attach(want):
                 yield ops.PutLink(want)
             continue
-        why = why_remake(want, have)
+        why = why_recreate(want, have)
         if (want.kind in CONTAINER_DEVICE_KINDS and not want.parent) or (why and want.kind == "veth"):
             continue  # only an attach can create or recreate an endpoint's device
         if why:
             yield ops.RemakeLink(want, why)
-        elif have.master in loss.remade or differing(want, have):
+        elif have.master in loss.remade or differing_fields(want, have):
             yield ops.PutLink(want)
 
 
-def _on_devices(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
+def _addresses_and_routes(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     """Yield the ops that add addresses, and then routes, which may use those addresses as their source."""
     for kind, put in ((kinds.ADDR, ops.PutAddr), (kinds.ROUTE, ops.PutRoute)):
         there = kind.of(actual)
@@ -156,7 +156,7 @@ def _on_devices(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
                 yield put(key)
 
 
-def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
+def _rows(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     rows = actual.fdb
     if loss.remade or loss.moved:
         rows = {key: target for key, target in rows.items() if not loss.fdb(key)}
@@ -174,19 +174,19 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
             if have is not None and have.nhid is not None:
                 by_nexthop[key] = target
             elif where == "master" and not target.local and key.mac in static:
-                yield from recreated(ops.PutFdb(key, target))
+                yield from recreate_ops(ops.PutFdb(key, target))
             elif have is not None and have.dst is not None and target.dst is not None:
                 yield ops.MoveFdb(key, target)
             else:
                 yield ops.PutFdb(key, target)
-    yield from _off_nexthops(desired, by_nexthop)
+    yield from _replace_nexthop_entries(desired, by_nexthop)
     neighbour = actual.neigh.get
     for row, mac in desired.neigh.items():
         if neighbour(row) != mac or loss.neigh(row.dev):
             yield ops.PutNeigh(row, mac)
 
 
-def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
+def _replace_nexthop_entries(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
     """Replace FDB entries that use a nexthop (written by earlier versions) with entries that name a VTEP.
 
     The kernel cannot convert one form into the other, so each entry is deleted first. Until it is rewritten,
@@ -205,7 +205,7 @@ def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator
             yield ops.DelFdb(for_all)
 
 
-def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> Iterator[Op]:
+def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     """Yield the operations that delete unwanted objects. Only objects in ``doomed`` may be deleted.
 
     An object needs no operation if the kernel deletes it along with its device.

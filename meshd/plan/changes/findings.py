@@ -7,7 +7,7 @@ import msgspec
 from meshd import shell
 from meshd.plan import names
 from meshd.plan.changes import kernels, kinds
-from meshd.plan.changes.devices import differences, is_not
+from meshd.plan.changes.devices import describe_differences, describe_mismatch
 from meshd.plan.changes.diff import renames
 from meshd.plan.changes.kinds import Kind, Named
 from meshd.plan.objects import Dump, Finding, Kernel, made_by_attach
@@ -53,17 +53,17 @@ def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
         have = actual.links.get(name)
         if have is None:
             yield kinds.LINK.named(name), WHY_NO_VETH if made_by_attach(want) else WHY_ABSENT
-        elif told := differences(want, have):
+        elif told := describe_differences(want, have):
             yield kinds.LINK.named(name), told
     for kind in kinds.ON_DEVICES:
-        yield from _otherwise(kind, desired, actual)
+        yield from _absent_or_different(kind, desired, actual)
     if desired.firewall and desired.firewall != actual.firewall:
         yield kinds.FIREWALL, "differs from the desired rules" if actual.firewall else WHY_ABSENT
     else:
-        yield from _otherwise(kinds.ELEMENT, desired, actual)
+        yield from _absent_or_different(kinds.ELEMENT, desired, actual)
 
 
-def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _absent_or_different(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     """Remove the desired objects of one kind from ``actual``, and yield those that are absent or differ."""
     take = kind.of(actual).pop
     for key, value in kind.of(desired).items():
@@ -71,7 +71,10 @@ def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Na
         if have is _ABSENT:
             yield kind.named(key), WHY_ABSENT
         elif have != value:
-            yield kind.named(key), is_not(kind.says(key, have), kind.says(key, value))
+            yield (
+                kind.named(key),
+                describe_mismatch(kind.describe_value(key, have), kind.describe_value(key, value)),
+            )
 
 
 def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
@@ -80,7 +83,7 @@ def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
         yield kinds.LINK.named(name), lost if names.is_lan_bridge(actual.links[name].alias) else WHY_STALE
     for kind in (*kinds.ON_DEVICES, kinds.NEXTHOP):
         for key, value in kind.of(actual).items():
-            says = kind.says(key, value)
+            says = kind.describe_value(key, value)
             yield kind.named(key), f"{WHY_STALE}: {says}" if says else WHY_STALE
     if actual.firewall and not desired.firewall:
         yield kinds.FIREWALL, WHY_STALE

@@ -27,24 +27,24 @@ _DOUBLINGS_MAX = 32  # limits the exponent, because 2.0 ** 1024 overflows
 _GUARDS = (SetFirewall, PutElement, DelElement)
 
 
-class Fight(msgspec.Struct):
+class Backoff(msgspec.Struct):
     """The back-off state of an object that another program keeps changing."""
 
     until: float  # the object is not repaired before this time, in monotonic seconds
     rounds: int  # how many times meshd has backed off; 0 for nftables objects, which it always repairs
 
 
-class Fights:
+class FlapDetector:
     """Counts the repairs of each kernel object on this host."""
 
     def __init__(self) -> None:
         self._times: dict[Named, tuple[float, ...]] = {}
-        self.going: dict[Named, Fight] = {}  # the objects that another program currently keeps changing
+        self.contested: dict[Named, Backoff] = {}  # the objects that another program currently keeps changing
 
     def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
         """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
         # An object counts once, even if its repair takes several ops.
-        objects = dict.fromkeys(op.named for op in _in_themselves(repairs, found))
+        objects = dict.fromkeys(op.named for op in _direct_repairs(repairs, found))
         self._count(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
 
     def note_rules(self, objects: Collection[Named], now: float) -> None:
@@ -52,23 +52,23 @@ class Fights:
         self._count(objects, objects, now)
 
     def _count(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:
-        self._forget(now)
+        self._expire(now)
         for named in [*objects][:FIGHT_OBJECTS_MAX]:
             times = (*self._times.get(named, ()), now)[-FIGHT_REPAIRS_PER_MIN:]
             self._times[named] = times
-            fight = self.going.get(named)
+            fight = self.contested.get(named)
             if fight is not None or len(times) == FIGHT_REPAIRS_PER_MIN:
                 rounds = 0 if named in guards else 1 if fight is None else fight.rounds + 1
                 doubled = FIGHT_BACKOFF_S * 2.0 ** min(rounds - 1, _DOUBLINGS_MAX)
                 wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
-                self.going[named] = Fight(now + wait, rounds)
+                self.contested[named] = Backoff(now + wait, rounds)
 
-    def held(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
+    def postponed(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
         """Return the ops in ``todo`` whose objects meshd has paused repairing, with the seconds left to wait.
 
         If recreating a missing device is postponed, the ops that need that device are postponed too.
         """
-        left = {named: fight.until - now for named, fight in self.going.items() if fight.until > now}
+        left = {named: fight.until - now for named, fight in self.contested.items() if fight.until > now}
         if not left:
             return {}
         held = {op: left[named] for op in todo if (named := op.named) in left}
@@ -79,16 +79,16 @@ class Fights:
         }
         for op in todo:
             master = op.link.master if isinstance(op, PutLink) else None
-            wait = absent.get(_bearer(op)) or absent.get(master or "")
+            wait = absent.get(_owning_device(op)) or absent.get(master or "")
             if wait is not None:
                 held.setdefault(op, wait)
                 if isinstance(op, PutLink) and op.link.name not in found.links:
                     absent.setdefault(op.link.name, wait)
         return held
 
-    def _forget(self, now: float) -> None:
-        self.going = {
-            named: fight for named, fight in self.going.items() if now - fight.until < FIGHT_WINDOW_S
+    def _expire(self, now: float) -> None:
+        self.contested = {
+            named: fight for named, fight in self.contested.items() if now - fight.until < FIGHT_WINDOW_S
         }
         self._times = {
             named: recent
@@ -97,7 +97,7 @@ class Fights:
         }
 
 
-def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
+def _direct_repairs(repairs: Sequence[Op], found: Kernel) -> list[Op]:
     """Return ``repairs`` without the ops that are needed only because a device was changed or deleted."""
     links = [op for op in repairs if isinstance(op, PutLink)]
     touched = {op.key for op in links}
@@ -106,12 +106,12 @@ def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
     def follows(op: Op) -> bool:
         if isinstance(op, PutLink):
             return op.link.master in again and not isinstance(op, RemakeLink)
-        return _bearer(op) in touched
+        return _owning_device(op) in touched
 
     return [op for op in repairs if not follows(op)]
 
 
-def _bearer(op: Op) -> str:
+def _owning_device(op: Op) -> str:
     """Return the device whose deletion would also delete the op's object, or "".
 
     An nftables set element outlives its device, because it refers to the device only by name.

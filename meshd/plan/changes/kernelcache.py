@@ -22,7 +22,7 @@ from meshd.plan.changes.actual_state import ActualState
 from meshd.plan.changes.desired_state import DesiredState, keep_existing
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.findings import findings
-from meshd.plan.changes.flapping import Fights
+from meshd.plan.changes.flapping import FlapDetector
 from meshd.plan.changes.local_devices import LocalDevices
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.host.orphans import orphans
@@ -42,10 +42,12 @@ class KernelCache:
         self.desired = DesiredState()
         self._actual = ActualState()
         self.local = LocalDevices()
-        self.fights = Fights()  # objects that another program keeps changing
+        self.flapping = FlapDetector()  # objects that another program keeps changing
         # Kernel operations that were refused or postponed since the last full comparison with the kernel.
         self.failed: dict[ops.Op, KernelError] = {}
-        self.withheld = False  # true if unwanted objects were kept because deletions were not allowed
+        self.deletions_withheld = (
+            False  # true if unwanted objects were kept because deletions were not allowed
+        )
 
     @property
     def have(self) -> Kernel:
@@ -70,9 +72,9 @@ class KernelCache:
         whole = self.desired.recompute(view, found)
         before = self._actual.replace(found, whole)
         self.local.compare(view, whole, found, devices or {}, now)
-        self.withheld = not deletions and kernels.size(self._actual.unwanted) > 0
+        self.deletions_withheld = not deletions and kernels.size(self._actual.unwanted) > 0
         todo = diff(whole, found, deletions=deletions, gone=self.desired.removed)
-        held = self.fights.held(todo, found, now)
+        held = self.flapping.postponed(todo, found, now)
         self.failed = {op: _flapping(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
@@ -80,13 +82,13 @@ class KernelCache:
         if todo and before != Kernel():
             owed = set(diff(whole, before, deletions=True))
             repairs = [op for op in todo if op not in owed]
-        self.fights.note(repairs, found, now)
-        kernels.let_go(before)
+        self.flapping.note(repairs, found, now)
+        kernels.clear_gradually(before)
         if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
             self._actual.share_entries(whole)
         return todo, repairs
 
-    def unrecorded(self) -> list[str]:
+    def unrecorded_devices(self) -> list[str]:
         """Return the names of containers' devices that exist, but whose endpoint this daemon never knew."""
         links = self._actual.unwanted.links.items()
         return [
@@ -95,44 +97,49 @@ class KernelCache:
             if objects.made_by_attach(link) and name not in self.desired.removed.links
         ]
 
-    def touched(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
+    def handle_entry_events(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
         """Process events about FDB and neighbour entries that another program has changed.
 
         Returns the ops that repair the entries, and a flag. If the flag is false, the ops are not enough and
-        the caller must also run ``compare``. After applying the ops, pass them to ``repaired``.
+        the caller must also run ``compare``. After applying the ops, pass them to ``count_repairs``.
         """
         todo: dict[ops.Op, None] = {}
         clear = True
         for key, told in rows.items():
-            key, told = self._as_ours(key, told)
-            op, have = rowevents.wanted(self.desired.parts.values(), key), rowevents.put_of(self.have, key)
+            key, told = self._as_displaced_entry(key, told)
+            op, have = (
+                rowevents.desired_put_op(self.desired.parts.values(), key),
+                rowevents.put_op(self.have, key),
+            )
             if op is None and told.gone:
                 if have is not None:
-                    self.done([rowevents.delete_of(key)], ())
+                    self.done([rowevents.delete_op(key)], ())
             elif op is None:
                 # meshd does not want this entry. If it looks like one of meshd's, a full comparison is
                 # needed. Otherwise it belongs to another program and is ignored.
-                clear = clear and told.says is None
-            elif told.says == op.value:
+                clear = clear and told.value is None
+            elif told.value == op.value:
                 self.done([op], ())
             elif op == have:
-                todo |= dict.fromkeys(rowevents.put_right(op, told))
+                todo |= dict.fromkeys(rowevents.repair_ops(op, told))
             else:
                 clear = False
-        held = self.fights.held([*todo], self.have, now)
+        held = self.flapping.postponed([*todo], self.have, now)
         self.failed.update({op: _flapping(wait) for op, wait in held.items()})
         return [op for op in todo if op not in held], clear
 
-    def repaired(self, repairs: Sequence[ops.Op], now: float) -> None:
+    def count_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
         """Count repairs of single FDB and neighbour entries, to detect entries that keep being changed."""
-        self.fights.note(repairs, self.have, now)
+        self.flapping.note(repairs, self.have, now)
 
-    def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
+    def _as_displaced_entry(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
         """Translate an event about a MAC that moved to another bridge port into one about meshd's FDB entry.
 
         Any other event is returned unchanged.
         """
-        moved = None if told.gone else rowevents.moved_from(self.desired.parts.values(), key, told.bridge)
+        moved = (
+            None if told.gone else rowevents.displaced_entry(self.desired.parts.values(), key, told.bridge)
+        )
         return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
 
     def change(
@@ -161,10 +168,10 @@ class KernelCache:
         view, delta = self.desired.update(view, whole, endpoints, have)
         self._presume_attached(view, delta.wanted)
         wanted, actual = self.desired.to_compare(view, delta, have)
-        unwanted = kernels.beyond(actual, wanted)
+        unwanted = kernels.difference(actual, wanted)
         kernels.subtract(self._actual.unwanted, wanted)
         kernels.join(self._actual.unwanted, unwanted)
-        self.withheld |= not deletions and kernels.size(unwanted) > 0
+        self.deletions_withheld |= not deletions and kernels.size(unwanted) > 0
         todo = diff(wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed)
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
@@ -201,7 +208,7 @@ class KernelCache:
     def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
         """Update the cache with the outcome of ops, in the order in which they were applied."""
         failures, gone = dict(refused), set[str]()
-        for kind, alike in itertools.groupby(ops.singly(todo) if failures else todo, type):
+        for kind, alike in itertools.groupby(ops.expand_bulk(todo) if failures else todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
                 self._actual.record_entries(kind, alike)  # fast path, because there may be 300,000 such ops
                 continue
@@ -232,7 +239,7 @@ class KernelCache:
         """
         if self.failed or self._actual.unwanted.fdb:
             return set()
-        parts = (part for part in self.desired.parts.values() if not (part.broadcast or part.served))
+        parts = (part for part in self.desired.parts.values() if not (part.broadcast or part.has_services))
         return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS}
 
     def inspect(
@@ -260,7 +267,7 @@ class KernelCache:
         ]
         result["missing"] += [finding for part in parts.values() for finding in part.omitted.values()]
         for kernel in (dump.ours, *(part.kernel for part in parts.values())):
-            kernels.let_go(kernel)
+            kernels.clear_gradually(kernel)
         return result
 
     def counts(self) -> dict[str, int]:

@@ -28,7 +28,7 @@ def join(into: Kernel, more: Kernel) -> None:
         table.update(added)
 
 
-def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
+def intersection(kernel: Kernel, chosen: Kernel) -> Kernel:
     """Return the objects of ``kernel`` that ``chosen`` has too. The nftables rules are one object."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
     return _kernel(
@@ -44,7 +44,7 @@ def subtract(from_: Kernel, keys: Kernel) -> None:
             del table[key]
 
 
-def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
+def difference(kernel: Kernel, wanted: Kernel) -> Kernel:
     """Return the objects of ``kernel`` that are not in ``wanted``."""
     tables = zip(_tables(kernel), _tables(wanted), strict=True)
     return _kernel(
@@ -72,7 +72,7 @@ def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
     return found
 
 
-def carry_out(kernel: Kernel, op: ops.Op) -> None:
+def apply_op(kernel: Kernel, op: ops.Op) -> None:
     """Apply an op to a Kernel value, with the same effect that it has on the real kernel."""
     match op:
         case ops.RenameLink():
@@ -106,7 +106,7 @@ def rename(kernel: Kernel, devices: Mapping[str, str]) -> None:
         setattr(kernel, kind.table, moved)
 
 
-def let_go(kernel: Kernel) -> None:
+def clear_gradually(kernel: Kernel) -> None:
     """Empty a Kernel that is no longer needed, one entry at a time.
 
     Freeing 300,000 entries at once would stop all threads for 0.1 s.

@@ -27,7 +27,7 @@ class Kind(NamedTuple):
     word: str  # starts an object's display name, such as "link" or "fdb"
     text: Callable[[Any], str]  # formats an object's key as the rest of its display name
     device: Callable[[Any], str] = attrgetter("dev")  # maps an object's key to its device's name, or ""
-    says: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
+    describe_value: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
 
     def named(self, key: object) -> Named:
         """Return the name of the object with this key."""
@@ -52,7 +52,7 @@ def _fdb(key: FdbKey) -> str:
     return f"{text_mac(key.mac)} dev {key.dev}{to} {key.where}"
 
 
-def _leads(_: FdbKey, target: FdbTarget) -> str:
+def _fdb_flags_text(_: FdbKey, target: FdbTarget) -> str:
     if target.nhid is not None:
         return f"nhid {target.nhid}"
     if target.dst is not None:
@@ -65,22 +65,22 @@ def _element(key: elements.Element) -> str:
     return f"element {where} {{ {elements.text(key)} }}"
 
 
-def _nowhere(_: object) -> str:
+def _no_device(_: object) -> str:
     return ""
 
 
 LINK = Kind("links", "link", lambda name: f"dev {name}", str)
 ADDR = Kind("addrs", "addr", lambda addr: f"{text_ip(addr.ip)}/{addr.prefix} dev {addr.dev}")
 ROUTE = Kind("routes", "route", _route)
-NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _nowhere)
-FDB = Kind("fdb", "fdb", _fdb, says=_leads)
+NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _no_device)
+FDB = Kind("fdb", "fdb", _fdb, describe_value=_fdb_flags_text)
 NEIGH = Kind(
     "neigh",
     "neigh",
     lambda key: f"{text_ip(key.ip)} dev {key.dev}",
-    says=lambda _, mac: f"lladdr {text_mac(mac)}",
+    describe_value=lambda _, mac: f"lladdr {text_mac(mac)}",
 )
-TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _nowhere)
+TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _no_device)
 ELEMENT = Kind("elements", NFT, _element, elements.device, elements.text)
 
 ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)

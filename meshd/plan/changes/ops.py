@@ -191,7 +191,7 @@ class PutRows(Op, frozen=True, gc=False):
         yield PutNeigh, [*self.neigh], [*self.neigh.values()]
 
 
-def singly(todo: Iterable[Op]) -> Iterator[Op]:
+def expand_bulk(todo: Iterable[Op]) -> Iterator[Op]:
     """Yield the ops, expanding each PutRows into one op per entry."""
     for op in todo:
         if isinstance(op, PutRows):

@@ -28,9 +28,9 @@ class ConntrackEntry(NamedTuple):
     src: bytes  # ``src``, ``dst`` and ``dport`` describe the client's packets before any NAT
     dst: bytes
     dport: int
-    from_: bytes  # the source of replies; for a published port, the endpoint
+    reply_src: bytes  # the source of replies; for a published port, the endpoint
     from_port: int
-    back: bytes = b""  # the destination of replies; for a masqueraded connection, this host
+    reply_dst: bytes = b""  # the destination of replies; for a masqueraded connection, this host
 
 
 class TcpConnection(NamedTuple):
@@ -57,11 +57,13 @@ class FlowChanges(NamedTuple):
     """The changes that may have made conntrack entries outdated."""
 
     published: tuple[Published, ...] = ()  # newly published ports
-    given_up: frozenset[bytes] = frozenset()  # addresses that no local endpoint has any more
-    bare: frozenset[bytes] = frozenset()  # addresses whose packets may have left without masquerading
+    released_ips: frozenset[bytes] = frozenset()  # addresses that no local endpoint has any more
+    unmasqueraded_ips: frozenset[bytes] = (
+        frozenset()
+    )  # addresses whose packets may have left without masquerading
 
 
-def doubt(
+def after_element_changes(
     puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
 ) -> FlowChanges:
     """Return the changes that matter to conntrack when nftables set elements are added and deleted.
@@ -75,7 +77,7 @@ def doubt(
     return FlowChanges(tuple(_published(puts)), frozenset(given_up))
 
 
-def withdrawn(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
+def unpublished_udp_ports(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
     """Return the UDP ports that deleting these elements unpublishes while their endpoint keeps its address.
 
     Each is (the host's port, the endpoint's address, the container's port).
@@ -86,25 +88,25 @@ def withdrawn(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
 
 
 def is_forwarded(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEntry) -> bool:
-    """Return whether DNAT sends a connection to one of the ``ports`` that ``withdrawn`` returned."""
-    return tracked.dst != tracked.from_ and (tracked.dport, tracked.from_, tracked.from_port) in ports
+    """Return whether DNAT sends a connection to one of the ``ports`` from ``unpublished_udp_ports``."""
+    return tracked.dst != tracked.reply_src and (tracked.dport, tracked.reply_src, tracked.from_port) in ports
 
 
 def _published(elements: Mapping[Element, bytes]) -> Iterator[Published]:
     for of, value in elements.items():
         if of.set in EVERYWHERE or of.set in NAMED:
             yield Published(
-                None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value)
+                None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_dnat_target(of, value)
             )
 
 
-def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
+def after_table_recreation(whole: Mapping[Element, bytes]) -> FlowChanges:
     """Return the changes that matter to conntrack after meshd's nftables tables were recreated.
 
     While the tables were missing, connections may have bypassed NAT.
     """
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
-    return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
+    return after_element_changes(whole, ())._replace(unmasqueraded_ips=frozenset(_addresses(whole) - routed))
 
 
 def _addresses(elements: Iterable[Element]) -> set[bytes]:
@@ -116,22 +118,22 @@ def _ports(of: Element) -> tuple[int, int]:
     return protocol[0], int.from_bytes(port, "big")
 
 
-def _leads(of: Element, value: bytes) -> tuple[bytes, int]:
+def _dnat_target(of: Element, value: bytes) -> tuple[bytes, int]:
     ip, port = value_fields(of, value)
     return ip, int.from_bytes(port, "big")
 
 
 def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
     """Return whether a conntrack entry must be deleted. ``local`` holds this host's addresses."""
-    if tracked.src in changed.given_up or tracked.from_ in changed.given_up:
+    if tracked.src in changed.released_ips or tracked.reply_src in changed.released_ips:
         return True
-    if tracked.src in changed.bare and tracked.back == tracked.src:
-        return not _is_local(tracked.dst, local) and tracked.dst not in changed.bare
+    if tracked.src in changed.unmasqueraded_ips and tracked.reply_dst == tracked.src:
+        return not _is_local(tracked.dst, local) and tracked.dst not in changed.unmasqueraded_ips
     return any(
         (tracked.protocol, tracked.dport) == (one.protocol, one.dport)
         and len(tracked.dst) == len(one.ip)
         and (_is_local(tracked.dst, local) if one.address is None else tracked.dst == one.address)
-        and (tracked.from_, tracked.from_port) != (one.ip, one.port)
+        and (tracked.reply_src, tracked.from_port) != (one.ip, one.port)
         for one in changed.published
     )
 

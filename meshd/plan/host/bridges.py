@@ -49,7 +49,7 @@ class DeviceConfiguration(msgspec.Struct, frozen=True):
 class Move(msgspec.Struct, frozen=True):
     """A request to move a NIC into or out of a bridge."""
 
-    card: str
+    nic: str
     bridge: str
     mac: bytes  # the bridge's MAC after the move
     index: int = 0  # the NIC's ifindex when it was added to the bridge
@@ -81,23 +81,23 @@ def check_name(name: str) -> None:
         )
 
 
-def _faults(card: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _port_problems(nic: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each reason why an interface cannot be a bridge port, with a hint."""
     name_another = "specify a NIC"
-    if card.missing:
+    if nic.missing:
         yield "does not exist on this host", "`ip link` lists this host's interfaces"
-    if card.loopback:
+    if nic.loopback:
         yield "is the loopback device, which is not connected to a LAN", name_another
-    if card.alias.startswith(f"{names.MARK}:"):
+    if nic.alias.startswith(f"{names.MARK}:"):
         yield "is one of meshd's own devices", name_another
-    if card.master:
-        what = f"is already a port of {card.master_kind or 'device'} {card.master}"
+    if nic.master:
+        what = f"is already a port of {nic.master_kind or 'device'} {nic.master}"
         yield what, "remove it from that device first, or add that device itself if it is a bond or team"
-    if card.kind == "bridge":
+    if nic.kind == "bridge":
         yield "is a bridge itself, and bridges cannot be nested", name_another
-    if not card.ethernet:
+    if not nic.ethernet:
         yield "is not an Ethernet device", name_another
-    if card.wireless:
+    if nic.wireless:
         what = "is wireless: access points only accept frames from the MAC address that associated with them"
         yield what, "use a wired NIC, or attach endpoints to an overlay or bridge network"
     if above:
@@ -106,11 +106,11 @@ def _faults(card: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
             "bridge"
         )
         yield f"is the parent of {', '.join(above)}", hint
-    if not card.up:
-        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', card.name, 'up')}"
+    if not nic.up:
+        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', nic.name, 'up')}"
 
 
-def check_port(card: Nic, bridge: str, above: Sequence[str] = ()) -> None:
+def check_port(nic: Nic, bridge: str, above: Sequence[str] = ()) -> None:
     """Raise Conflict if an interface cannot be a bridge port. ``above`` lists its macvlans and ipvlans."""
-    for words, hint in _faults(card, above):
-        raise Conflict(f"{card.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)
+    for words, hint in _port_problems(nic, above):
+        raise Conflict(f"{nic.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)

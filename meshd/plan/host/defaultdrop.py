@@ -18,7 +18,7 @@ Rules = Mapping[str, Sequence[Rule]]
 """The rules of one table, by chain."""
 
 
-class Place(NamedTuple):
+class InsertionPoint(NamedTuple):
     """A position in a chain, directly before a default drop."""
 
     chain: str
@@ -27,7 +27,7 @@ class Place(NamedTuple):
     shared: bool = False  # other rules lead into the chain too, so a rule here would affect their packets
 
 
-def places(base: Mapping[str, Any], rules: Rules) -> list[Place]:
+def insertion_points(base: Mapping[str, Any], rules: Rules) -> list[InsertionPoint]:
     """Return the places before a base chain's default drops. The list is empty if it accepts by default."""
     found = _find(rules, base["name"], base.get("policy") == "drop", verdicts.MAX_JUMPS)
     if found is None:
@@ -35,8 +35,8 @@ def places(base: Mapping[str, Any], rules: Rules) -> list[Place]:
     chain, index = found
     if base["table"] == FIREWALLD:
         zones = _zone_chains(rules, chain) if base["hook"] == "forward" else ()
-        return [*zones, *_zone_targets(rules, chain, index), _place(rules, chain, index)]
-    return [_place(rules, chain, index)._replace(shared=_is_shared(rules, chain, base["name"]))]
+        return [*zones, *_zone_targets(rules, chain, index), _insertion_point(rules, chain, index)]
+    return [_insertion_point(rules, chain, index)._replace(shared=_is_shared(rules, chain, base["name"]))]
 
 
 def _find(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str, int] | None:
@@ -77,7 +77,7 @@ def _start(rules: Rules, chain: str, end: int) -> int:
     return start
 
 
-def _zone_chains(rules: Rules, default_zone: str) -> Iterator[Place]:
+def _zone_chains(rules: Rules, default_zone: str) -> Iterator[InsertionPoint]:
     """Yield the default drops of the other zones of firewalld 1, each of which ends its zone's chain.
 
     The zone ``block`` and those that drop silently are left out, because operators put banned sources there.
@@ -86,24 +86,24 @@ def _zone_chains(rules: Rules, default_zone: str) -> Iterator[Place]:
     for zone in zones:
         own = rules.get(zone, ())
         if zone not in (default_zone, "filter_FWD_block") and own and "reject" in _unconditional(own[-1]):
-            yield _place(rules, zone, _start(rules, zone, len(own) - 1))
+            yield _insertion_point(rules, zone, _start(rules, zone, len(own) - 1))
 
 
-def _zone_targets(rules: Rules, chain: str, end: int) -> Iterator[Place]:
+def _zone_targets(rules: Rules, chain: str, end: int) -> Iterator[InsertionPoint]:
     """Yield the default drops of the zones of firewalld 2, which writes one for each interface."""
     for index, rule in enumerate(rules[chain][:end]):
-        parts = verdicts.significant(rule)
+        parts = verdicts.significant_parts(rule)
         if (
             len(parts) == 2
             and verdicts.is_refusal(parts[1])
-            and verdicts.tested(parts[0]) in verdicts.INTERFACES
+            and verdicts.tested_field(parts[0]) in verdicts.INTERFACES
         ):
-            yield _place(rules, chain, _start(rules, chain, index))._replace(only=parts[0])
+            yield _insertion_point(rules, chain, _start(rules, chain, index))._replace(only=parts[0])
 
 
-def _place(rules: Rules, chain: str, index: int) -> Place:
+def _insertion_point(rules: Rules, chain: str, index: int) -> InsertionPoint:
     following = rules.get(chain, ())[index:]
-    return Place(chain, following[0]["handle"] if following else None)
+    return InsertionPoint(chain, following[0]["handle"] if following else None)
 
 
 def _is_shared(rules: Rules, chain: str, base: str) -> bool:
@@ -118,15 +118,15 @@ def _is_shared(rules: Rules, chain: str, base: str) -> bool:
 
 def _unconditional(rule: Rule) -> Part:
     """Return the action of a rule that applies to every new connection from a container, or {}."""
-    *conditions, last = verdicts.significant(rule) or [{}]
+    *conditions, last = verdicts.significant_parts(rule) or [{}]
     return last if all(map(_is_general, conditions)) else {}
 
 
 def _is_general(part: Part) -> bool:
-    tested = verdicts.tested(part)
+    tested = verdicts.tested_field(part)
     if tested == "meta iifname":
         return bool(part["match"]["op"] == "!=" and part["match"]["right"] == "lo")
-    return tested == "ct state" and verdicts.holds(part["match"], {tested: "new"})
+    return tested == "ct state" and verdicts.certainly_matches(part["match"], {tested: "new"})
 
 
 def _refusal(rules: Rules, rule: Rule, jumps: int) -> str:
@@ -143,19 +143,19 @@ def _refusal(rules: Rules, rule: Rule, jumps: int) -> str:
 
 def _chooses_rejection(rule: Rule) -> bool:
     """Return whether a rule only picks how the default refuses: by protocol, or politely up to a rate."""
-    *conditions, last = verdicts.significant(rule) or [{}]
+    *conditions, last = verdicts.significant_parts(rule) or [{}]
     return "reject" in last and all(
         ("limit" in part and not part["limit"].get("inv"))
         or verdicts.extension(part, "match") in ("limit", "recent")
-        or verdicts.tested(part) == "meta pkttype"
-        or (verdicts.tested(part) in verdicts.PROTOCOLS and part["match"]["right"] in ("tcp", "udp"))
+        or verdicts.tested_field(part) == "meta pkttype"
+        or (verdicts.tested_field(part) in verdicts.PROTOCOLS and part["match"]["right"] in ("tcp", "udp"))
         for part in conditions
     )
 
 
 def _is_inert(rules: Rules, rule: Rule, jumps: int) -> bool:
     """Return whether a rule can neither accept nor refuse a packet, nor end its chain."""
-    for part in verdicts.significant(rule):
+    for part in verdicts.significant_parts(rule):
         if "jump" in part:
             called = (each for each in rules.get(_target(part), ()) if not _returns(each))
             return bool(jumps) and all(_is_inert(rules, each, jumps - 1) for each in called)

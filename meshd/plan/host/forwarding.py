@@ -57,7 +57,7 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
             # The suggested command sets accept_ra=2 first. Otherwise enabling forwarding would delete the
             # IPv6 default route.
             first = [
-                _always(device)
+                _accept_ra_sysctl(device)
                 for device in seen.devices
                 if family == "IPv6" and needs_advertisements(device)
             ]
@@ -71,7 +71,7 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         IGNORES_ADVERTISEMENTS(
             f"{device.name} ignores router advertisements because this host forwards IPv6: the default "
             "route or addresses that it learned from them have expired or will expire",
-            remedy=shell.command("sysctl", "-w", _always(device)),
+            remedy=shell.command("sysctl", "-w", _accept_ra_sysctl(device)),
         )
         for device in seen.devices
         if device.forwarding and needs_advertisements(device)
@@ -84,6 +84,6 @@ def needs_advertisements(device: Device) -> bool:
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
 
 
-def _always(device: Device) -> str:
+def _accept_ra_sysctl(device: Device) -> str:
     """Return the sysctl setting accept_ra=2, written with slashes because interface names may have dots."""
     return f"net/ipv6/conf/{device.name}/accept_ra=2"

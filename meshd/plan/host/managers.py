@@ -104,7 +104,7 @@ def makes_bridge(netdev: str, bridge: str) -> bool:
     return said.get("Kind") == "bridge" and said.get("Name") == bridge
 
 
-def told(owner: Owner, device: str) -> str:
+def describe_owner(owner: Owner, device: str) -> str:
     """Return a phrase that says which program manages an interface."""
     where = f"connection {owner.file}" if owner.program == NETWORK_MANAGER else owner.file
     return (
@@ -112,8 +112,8 @@ def told(owner: Owner, device: str) -> str:
     )
 
 
-def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
-    """Return instructions for creating a bridge with the network manager that manages the NIC ``card``.
+def have_it_make(owner: Owner, bridge: str, nic: str, mac: str) -> list[str]:
+    """Return instructions for creating a bridge with the network manager that manages the NIC ``nic``.
 
     The first line is a heading. The others are commands to run as root.
     """
@@ -124,11 +124,11 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
     if owner.program == NETPLAN:
         moved = "addresses, dhcp4, dhcp6, routes and nameservers"
         key = bridge.replace(".", "\\.")  # netplan splits a key at every dot that is not escaped
-        settings = (f"interfaces=[{card}]", f"macaddress={mac}")
+        settings = (f"interfaces=[{nic}]", f"macaddress={mac}")
         return [
             *lines,
             " && ".join(shell.command("netplan", "set", f"bridges.{key}.{each}") for each in settings),
-            f"move {moved} of {card} below bridges: {bridge}: in /etc/netplan",
+            f"move {moved} of {nic} below bridges: {bridge}: in /etc/netplan",
             "netplan try",
         ]
     if owner.program == NETWORK_MANAGER:
@@ -137,7 +137,7 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
         as_is = f"bridge.stp no bridge.mac-address {mac} connection.autoconnect no"
         show = f"nmcli -e no -t -f ipv4,ipv6 connection show {old} | grep -v ':$'"
         arguments = f"sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/'"
-        add_port, start_port = _nmcli_port(bridge, card)
+        add_port, start_port = _nmcli_port(bridge, nic)
         return [
             *lines,
             f"nmcli connection add type bridge con-name {name} ifname {name} {as_is}",
@@ -149,27 +149,27 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
         ]
     # Copy the addresses, routes and DHCP settings: every section except [Match] and [Link].
     rest = f"awk '/^\\[/ {{ other = /^\\[(Match|Link)\\]/ }} !other' {quote(owner.file)}"
-    place = _before(owner.file, f"{bridge}.network", f"{bridge}-{card}.network")
+    place = _earlier_path_prefix(owner.file, f"{bridge}.network", f"{bridge}-{nic}.network")
     match = _printf(f"[Match]\nName={bridge}\n\n")
     return [
         *lines,
         _write(f"{place}{bridge}.netdev", f"[NetDev]\nName={bridge}\nKind=bridge\nMACAddress={mac}\n"),
         f"{{ {match}; {rest}; }} >{quote(f'{place}{bridge}.network')}",
-        *_networkd_port(place, bridge, card),
+        *_networkd_port(place, bridge, nic),
     ]
 
 
-def _nmcli_port(bridge: str, card: str) -> tuple[str, str]:
+def _nmcli_port(bridge: str, nic: str) -> tuple[str, str]:
     """Return two nmcli commands: one defines the connection for a bridge port, and the other starts it."""
-    name = quote(f"{bridge}-{card}")
-    add = f"nmcli connection add type ethernet con-name {name} ifname {quote(card)} master {quote(bridge)}"
+    name = quote(f"{bridge}-{nic}")
+    add = f"nmcli connection add type ethernet con-name {name} ifname {quote(nic)} master {quote(bridge)}"
     return add, f"nmcli connection up {name}"
 
 
-def _networkd_port(place: str, bridge: str, card: str) -> list[str]:
+def _networkd_port(place: str, bridge: str, nic: str) -> list[str]:
     """Return the commands that make networkd add a port to a bridge. ``place`` is the file's path prefix."""
-    text = f"[Match]\nName={card}\n\n[Network]\nBridge={bridge}\n"
-    return [_write(f"{place}{bridge}-{card}.network", text), "networkctl reload"]
+    text = f"[Match]\nName={nic}\n\n[Network]\nBridge={bridge}\n"
+    return [_write(f"{place}{bridge}-{nic}.network", text), "networkctl reload"]
 
 
 def _printf(text: str) -> str:
@@ -180,40 +180,40 @@ def _write(file: str, text: str) -> str:
     return f"{_printf(text)} >{quote(file)}"
 
 
-def _before(file: str, *names: str) -> str:
+def _earlier_path_prefix(file: str, *names: str) -> str:
     """Return a path prefix, such as ``.../10-``, with which networkd reads ``names`` before ``file``."""
     other = file.rpartition("/")[2]
     first = next((digits for digits in ("10-", "00-") if all(digits + name < other for name in names)), "0-")
     return f"/etc/systemd/network/{first}"
 
 
-def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
+def add_port_there(owner: Owner | None, bridge: str, nic: str) -> list[str]:
     """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
-        add = shell.command("ip", "link", "set", card, "master", bridge)
+        add = shell.command("ip", "link", "set", nic, "master", bridge)
         return [f"add the port with: {add}; or create another bridge with meshctl bridge create"]
     if owner.program == NETPLAN:
-        return [f"add {card} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
+        return [f"add {nic} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
     if owner.program == NETWORK_MANAGER:
-        add, start = _nmcli_port(bridge, card)
+        add, start = _nmcli_port(bridge, nic)
         return [f"{add} connection.autoconnect-priority 1", start]
     if owner.program == IFUPDOWN:
         restart = f"ifdown {quote(bridge)}; ifup {quote(bridge)}"
-        return [f"add {card} to bridge_ports of iface {bridge} in {owner.file}, then {restart}"]
-    return _networkd_port("/etc/systemd/network/00-", bridge, card)
+        return [f"add {nic} to bridge_ports of iface {bridge} in {owner.file}, then {restart}"]
+    return _networkd_port("/etc/systemd/network/00-", bridge, nic)
 
 
-def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
+def take_port_out(owner: Owner | None, bridge: str, nic: str) -> str:
     """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
-        return f"remove the port with: {shell.command('ip', 'link', 'set', card, 'nomaster')}"
-    return f"remove {card} from {bridge} in the configuration of {owner.program}"
+        return f"remove the port with: {shell.command('ip', 'link', 'set', nic, 'nomaster')}"
+    return f"remove {nic} from {bridge} in the configuration of {owner.program}"
 
 
-def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
-    """Return the commands that make a network manager ignore meshd's bridge and the NIC ``card``."""
+def unmanage_commands(owner: Owner, bridge: str, nic: str = "") -> list[str]:
+    """Return the commands that make a network manager ignore meshd's bridge and the NIC ``nic``."""
     if owner.program == NETWORK_MANAGER:
-        names = [name for name in (bridge, card) if name]
+        names = [name for name in (bridge, nic) if name]
         text = f"[keyfile]\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\n"
         file = f"/etc/NetworkManager/conf.d/meshd-{'-'.join(names)}.conf"
         return [_write(file, text), "nmcli general reload"]
@@ -221,10 +221,10 @@ def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
     return [_write(f"/etc/systemd/network/00-{bridge}.network", text), "networkctl reload"]
 
 
-def at_boot(owner: Owner, bridge: str, card: str) -> str:
+def boot_advice(owner: Owner, bridge: str, nic: str) -> str:
     """Explain how ifupdown's configuration of a NIC interacts with meshd's bridge."""
     text = (
-        f"{owner.file} still configures {card} at boot, and {bridge} then takes it over: do not run ifdown "
-        f"{card} or restart networking, which fails (without harm) because the default route is on {bridge}"
+        f"{owner.file} still configures {nic} at boot, and {bridge} then takes it over: do not run ifdown "
+        f"{nic} or restart networking, which fails (without harm) because the default route is on {bridge}"
     )
-    return text + (f"; the DHCP lease is renewed on {card} and then moved to {bridge}" if owner.dhcp else "")
+    return text + (f"; the DHCP lease is renewed on {nic} and then moved to {bridge}" if owner.dhcp else "")

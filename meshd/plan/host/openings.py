@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from meshd.plan import names
 from meshd.plan.host import defaultdrop, verdicts
-from meshd.plan.host.defaultdrop import Place, Rules
+from meshd.plan.host.defaultdrop import InsertionPoint, Rules
 from meshd.plan.host.remedies import SERVERS
 from meshd.plan.host.verdicts import Part, Rule
 
@@ -59,10 +59,10 @@ def comment(hook: Hook, table: str) -> str:
 
 def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
     """Return the rules that lift a base chain's default drop. ``devices`` names the host's interfaces."""
-    theirs = {chain: [rule for rule in own if not is_meshds(rule)] for chain, own in rules.items()}
-    places = defaultdrop.places(base, theirs)
+    theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
+    places = defaultdrop.insertion_points(base, theirs)
     if base["hook"] == "input":
-        exceptions, accepts = [], list(_queries(base["family"]))
+        exceptions, accepts = [], list(_dns_accepts(base["family"]))
     elif base["hook"] == "output":
         exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
         accepts = list(_own_packets())
@@ -72,7 +72,7 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
     else:
         exceptions = [*_docker_bridges(theirs.get(base["name"], ()), devices), *_lookalikes(devices)]
         accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
-    return Plan([each for place in places for each in _at(place, exceptions, accepts)])
+    return Plan([each for place in places for each in _additions_at(place, exceptions, accepts)])
 
 
 def present(rules: Rules, mark: str) -> dict[int, Addition]:
@@ -81,21 +81,21 @@ def present(rules: Rules, mark: str) -> dict[int, Addition]:
     for chain, own in rules.items():
         for index, rule in enumerate(own):
             if rule.get("comment") == mark:
-                before = next((each["handle"] for each in own[index:] if not is_meshds(each)), None)
-                found[rule["handle"]] = Addition(chain, before, verdicts.significant(rule))
+                before = next((each["handle"] for each in own[index:] if not is_meshd_rule(each)), None)
+                found[rule["handle"]] = Addition(chain, before, verdicts.significant_parts(rule))
     return found
 
 
 def docker_internal(rules: Rules) -> set[str]:
     """Return the bridges of the ``--internal`` networks that Docker isolates in a table."""
     dropped = (
-        parts for parts in map(verdicts.significant, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
+        parts for parts in map(verdicts.significant_parts, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
     )
     return {
         part["match"]["right"]
         for parts in dropped
         for part in parts
-        if verdicts.tested(part) == "meta oifname"
+        if verdicts.tested_field(part) == "meta oifname"
     }
 
 
@@ -104,7 +104,7 @@ def needs_exception(device: str) -> bool:
     return bool(_DOCKER_BRIDGE.fullmatch(device) or names.lookalikes([device]))
 
 
-def is_meshds(rule: Rule) -> bool:
+def is_meshd_rule(rule: Rule) -> bool:
     """Return whether any meshd cluster on this host has added a rule."""
     return COMMENT.fullmatch(rule.get("comment", "")) is not None
 
@@ -115,17 +115,21 @@ def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
     return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet).accepted
 
 
-def _at(place: Place, exceptions: list[list[Part]], accepts: list[list[Part]]) -> list[Addition]:
+def _additions_at(
+    place: InsertionPoint, exceptions: list[list[Part]], accepts: list[list[Part]]
+) -> list[Addition]:
     only = [] if place.only is None else [place.only]
     for part in only:
         if (name := str(part["match"]["right"])) == BRIDGES or names.is_ours(name):
             return []  # the operator has put meshd's bridges into this zone
-        accepts = [parts for parts in accepts if verdicts.tested(parts[0]) != verdicts.tested(part)]
+        accepts = [
+            parts for parts in accepts if verdicts.tested_field(parts[0]) != verdicts.tested_field(part)
+        ]
     wanted = (*exceptions, *accepts) if accepts else ()
     return [Addition(place.chain, place.before, [*only, *parts]) for parts in wanted]
 
 
-def _queries(table_family: str) -> Iterator[list[Part]]:
+def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
     """Yield the accept rules for DNS queries.
 
     They name no port, because meshd's own table lets nothing else through to the name server's address.
@@ -150,8 +154,11 @@ def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[lis
     of Docker's at all. A bridge with a name of the operator's choice is known by ``-o BRIDGE -j DOCKER``.
     """
     bridges = set(filter(_DOCKER_BRIDGE.fullmatch, devices))
-    for parts in map(verdicts.significant, forward):
-        if parts[1:] == [{"jump": {"target": "DOCKER"}}] and verdicts.tested(parts[0]) == "meta oifname":
+    for parts in map(verdicts.significant_parts, forward):
+        if (
+            parts[1:] == [{"jump": {"target": "DOCKER"}}]
+            and verdicts.tested_field(parts[0]) == "meta oifname"
+        ):
             bridges.add(str(parts[0]["match"]["right"]))
     return [[_interface("iifname", BRIDGES), _interface("oifname", name), _DROP] for name in sorted(bridges)]
 

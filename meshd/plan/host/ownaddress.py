@@ -27,12 +27,12 @@ Returns None if there is no route, or if the destination is this host.
 """
 
 
-class Held(NamedTuple):
+class LocalAddress(NamedTuple):
     """An address of this host."""
 
     ip: bytes
     prefix: int
-    card: str  # the name of its interface
+    nic: str  # the name of its interface
     here: bool = False  # the address is on the interface that gossip.bind names, or that meshd last used
     lasting: bool = True  # the address is neither temporary nor deprecated
     outward: bool = True  # the address's interface leads to other hosts
@@ -54,7 +54,7 @@ class AddressCriteria(msgspec.Struct, frozen=True):
     bind: str | None = None  # the address or interface that the operator configured
     family: int = 0  # 4, 6, or 0 for either
     before: bytes = b""  # the address used so far, if known
-    card: str = ""  # the interface of the address used so far, if known
+    nic: str = ""  # the interface of the address used so far, if known
     seeds: tuple[bytes, ...] = ()  # packed addresses of the seed hosts
     peers: tuple[bytes, ...] = ()  # packed addresses of known peers
     waited: bool = False  # meshd has waited long enough for the interface used so far to regain an address
@@ -68,7 +68,7 @@ class AddressCriteria(msgspec.Struct, frozen=True):
             return b""
 
 
-def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> bytes:
+def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source) -> bytes:
     """Return the address to use. Raises ConfigError if none is available or the operator has to choose."""
     if wanted.address:
         if all(each.ip != wanted.address for each in held):
@@ -90,27 +90,29 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
             f"gossip.bind: this host has no interface {wanted.bind} with an {kind}",
             f"{SEE}; assign it an address, or {REBIND}",
         )
-    if not (wanted.before and wanted.card):
-        return _first(wanted, held, source, kind)
+    if not (wanted.before and wanted.nic):
+        return _choose_initial(wanted, held, source, kind)
     if wanted.waited:
-        for other, way in _ways(others, held, source):
+        for other, way in _routed_sources(others, held, source):
             if ipaddress.ip_address(other) in way.network:
                 return way.ip
     raise ConfigError(
-        f"{wanted.card} no longer has an {kind}",
+        f"{wanted.nic} no longer has an {kind}",
         f"assign it an address, or {REBIND}",
     )
 
 
-def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
+def peer_on_other_subnet(
+    address: bytes, held: Iterable[LocalAddress], peers: Iterable[bytes]
+) -> tuple[bytes, LocalAddress] | None:
     """Find a peer on the subnet of a local interface that does not have this host's gossip ``address``.
 
     Returns the peer and this host's address on that subnet, or None. Packets to such a peer leave through the
     other interface, while the peer's packets are sent to ``address``.
     """
     own = [each.network for each in held if each.ip == address]
-    card = next((each.card for each in held if each.ip == address), "")
-    others = [(each.network, each) for each in held if each.lasting and each.outward and each.card != card]
+    nic = next((each.nic for each in held if each.ip == address), "")
+    others = [(each.network, each) for each in held if each.lasting and each.outward and each.nic != nic]
     for peer in peers if others else ():
         ip = ipaddress.ip_address(peer)
         if not any(ip in network for network in own):
@@ -120,19 +122,21 @@ def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tupl
     return None
 
 
-def _by_default_route(wanted: AddressCriteria, held: Sequence[Held]) -> bytes:
+def _by_default_route(wanted: AddressCriteria, held: Sequence[LocalAddress]) -> bytes:
     """Return the address to switch to if an earlier version of meshd chose the wrong one, or else b"".
 
     Earlier versions used the default route's address even if the host had joined through another interface.
     Later versions also store the interface (``wanted.card``), so their choice is left alone.
     """
-    if wanted.bind or wanted.card:
+    if wanted.bind or wanted.nic:
         return b""
-    found = beside(wanted.before, held, [seed for seed in wanted.seeds if seed in wanted.peers])
+    found = peer_on_other_subnet(wanted.before, held, [seed for seed in wanted.seeds if seed in wanted.peers])
     return found[1].ip if found else b""
 
 
-def _first(wanted: AddressCriteria, held: Sequence[Held], source: Source, kind: str) -> bytes:
+def _choose_initial(
+    wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source, kind: str
+) -> bytes:
     """Choose the address of a host that no peer knows yet.
 
     In order of preference: its own address in the seed list, the source address towards another host, the
@@ -141,39 +145,39 @@ def _first(wanted: AddressCriteria, held: Sequence[Held], source: Source, kind: 
     for seed in wanted.seeds:
         if any(each.ip == seed for each in held):
             return seed
-    for _, way in _ways((*wanted.seeds, *wanted.peers, *ELSEWHERE), held, source):
+    for _, way in _routed_sources((*wanted.seeds, *wanted.peers, *ELSEWHERE), held, source):
         return way.ip
     offered = [each for each in held if each.lasting and each.outward]
-    if len({each.card for each in offered}) == 1:
+    if len({each.nic for each in offered}) == 1:
         return _on_nic((), offered, source)
     if not offered:
         raise ConfigError(f"gossip.bind: this host has no {kind} that other hosts could reach", SEE)
-    those = ", ".join(f"{ipaddress.ip_address(each.ip)} ({each.card})" for each in offered)
+    those = ", ".join(f"{ipaddress.ip_address(each.ip)} ({each.nic})" for each in offered)
     raise ConfigError(
         f"gossip.bind: cannot choose an address because this host has no default route; it has {those}",
         "set gossip.bind to the address at which the other hosts reach this host, or to its interface",
     )
 
 
-def _on_nic(others: Iterable[bytes], held: Sequence[Held], source: Source) -> bytes:
-    for _, way in _ways((*others, *ELSEWHERE), held, source, held[0].card):
+def _on_nic(others: Iterable[bytes], held: Sequence[LocalAddress], source: Source) -> bytes:
+    for _, way in _routed_sources((*others, *ELSEWHERE), held, source, held[0].nic):
         return way.ip
     return next((each.ip for each in held if each.lasting), held[0].ip)
 
 
-def _ways(
-    destinations: Iterable[bytes], held: Sequence[Held], source: Source, card: str = ""
-) -> Iterator[tuple[bytes, Held]]:
+def _routed_sources(
+    destinations: Iterable[bytes], held: Sequence[LocalAddress], source: Source, nic: str = ""
+) -> Iterator[tuple[bytes, LocalAddress]]:
     """Yield each destination that has a route, with the source address to use.
 
     A temporary address (RFC 8981) is replaced by a stable one from the same subnet.
     """
     by_ip = {each.ip: each for each in held}
     for destination in destinations:
-        found = by_ip.get(source(destination, card) or b"")
+        found = by_ip.get(source(destination, nic) or b"")
         if found is None:
             continue
-        beside = [each for each in held if (each.card, each.network) == (found.card, found.network)]
+        beside = [each for each in held if (each.nic, each.network) == (found.nic, found.network)]
         yield destination, next((each for each in (found, *beside) if each.lasting), found)
 
 

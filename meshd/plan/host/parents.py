@@ -65,7 +65,7 @@ def _other_mode(asked: ParentRequest) -> str:
     return ""
 
 
-def _elsewhere(asked: ParentRequest) -> str:
+def _subnet_mismatch(asked: ParentRequest) -> str:
     """Describe a mismatch between the network's subnets and the parent's LAN, or return "".
 
     A family is not checked if the parent has no address of that family.
@@ -81,7 +81,7 @@ def _elsewhere(asked: ParentRequest) -> str:
     return ""
 
 
-def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
+def parent_problems(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     """Yield each reason why the parent cannot carry the network, with a hint."""
     parent, mtu = asked.parent, asked.network.mtu
     if parent.missing:
@@ -105,14 +105,14 @@ def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     if mtu > parent.mtu:
         what = f"has an MTU of {parent.mtu} bytes, less than the network's {mtu}"
         yield what, "raise the parent's MTU, or create the network with a smaller --mtu"
-    if elsewhere := _elsewhere(asked):
+    if elsewhere := _subnet_mismatch(asked):
         hint = "use the LAN's own subnet, or pass --opt check-subnet=no if the LAN carries both subnets"
         yield elsewhere, hint
 
 
 def check(asked: ParentRequest) -> None:
     """Raise Conflict if the parent cannot carry the network."""
-    for words, hint in faults(asked):
+    for words, hint in parent_problems(asked):
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)
 
 

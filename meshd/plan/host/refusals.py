@@ -22,7 +22,7 @@ class _Outcome(NamedTuple):
     refusal: Rule | None = None  # the rule that refuses the packet if no earlier rule has decided
 
 
-def certain(
+def certain_refusal(
     rules_of: Callable[[str], Sequence[Rule]], base: Mapping[str, Any], packet: Packet
 ) -> Verdict | None:
     """Return the verdict of a base chain that cannot accept the packet, or None if it may accept it."""
@@ -66,12 +66,12 @@ def _actions(rule: Rule, packet: Packet, absent: set[str]) -> Iterator[tuple[Par
     ``absent`` names the protocols whose headers the packet lacks.
     """
     is_sure = True
-    for part in verdicts.significant(rule):
+    for part in verdicts.significant_parts(rule):
         if _ACTIONS & part.keys() or verdicts.extension(part, "target") == "NFQUEUE":
             yield part, is_sure
         elif "vmap" in part:
-            yield from _mapped(part["vmap"], packet, is_sure=is_sure)
-        elif verdicts.tested(part).partition(" ")[0] in absent:
+            yield from _vmap_verdicts(part["vmap"], packet, is_sure=is_sure)
+        elif verdicts.tested_field(part).partition(" ")[0] in absent:
             return
         elif "match" not in part or (holds := verdicts.decide(part["match"], packet)) is None:
             is_sure = False
@@ -79,7 +79,7 @@ def _actions(rule: Rule, packet: Packet, absent: set[str]) -> Iterator[tuple[Par
             return
 
 
-def _mapped(vmap: Part, packet: Packet, *, is_sure: bool) -> Iterator[tuple[Part, bool]]:
+def _vmap_verdicts(vmap: Part, packet: Packet, *, is_sure: bool) -> Iterator[tuple[Part, bool]]:
     if not isinstance(vmap["data"], dict):  # a named map, whose entries are unknown
         yield {"accept": None}, False
         return

@@ -40,22 +40,22 @@ def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], p
 
 def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
     """Return whether a base chain has the policy drop, or a last rule that drops or rejects every packet."""
-    last = significant(rules[-1]) if rules else []
+    last = significant_parts(rules[-1]) if rules else []
     return chain.get("policy") == "drop" or (len(last) == 1 and is_refusal(last[0]))
 
 
 def tests_source(rule: Rule) -> bool:
     """Return whether an nftables rule has a condition on the source address."""
-    return any(tested(part).endswith(" saddr") for part in significant(rule))
+    return any(tested_field(part).endswith(" saddr") for part in significant_parts(rule))
 
 
-def tested(part: Part) -> str:
+def tested_field(part: Part) -> str:
     """Name the packet field that a part of a rule compares, or return "" if it is no simple match."""
     return _field(part["match"]["left"]) if "match" in part else ""
 
 
 def is_refusal(part: Part) -> bool:
-    """Return whether one of a rule's ``significant`` parts drops or rejects the packet."""
+    """Return whether one of a rule's ``significant_parts`` parts drops or rejects the packet."""
     return "drop" in part or "reject" in part
 
 
@@ -70,7 +70,7 @@ def extension(part: Part, kind: str) -> str:
     return str(used["name"]) if isinstance(used, dict) and used.get("type") == kind else ""
 
 
-def significant(rule: Rule) -> list[Part]:
+def significant_parts(rule: Rule) -> list[Part]:
     """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
     parts: list[Part] = []
     for part in rule.get("expr", ()):
@@ -102,7 +102,7 @@ def _walk(
 
 def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
     """Return the verdict statement that a rule certainly applies to the packet, if any."""
-    parts = significant(rule)
+    parts = significant_parts(rule)
     for part in parts:
         if "return" in parts[-1] and ("limit" in part or extension(part, "match") in _USUALLY_TRUE):
             continue
@@ -113,12 +113,12 @@ def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
             if value is None or not isinstance(entries, dict):
                 return None
             return next((action for key, action in entries["set"] if _equals(value, key)), None)
-        if "match" not in part or not holds(part["match"], packet):
+        if "match" not in part or not certainly_matches(part["match"], packet):
             return None
     return None
 
 
-def holds(condition: Mapping[str, Any], packet: Packet) -> bool:
+def certainly_matches(condition: Mapping[str, Any], packet: Packet) -> bool:
     """Return whether a packet certainly satisfies a match."""
     return decide(condition, packet) is True
 

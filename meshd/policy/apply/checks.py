@@ -11,9 +11,9 @@ from meshd.policy import spelling
 from meshd.policy.apply.document import Document, Expectation
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.tables import UNCHANGED, Source
-from meshd.policy.examine import Scene, explain, imagined_note
+from meshd.policy.examine import PolicySnapshot, explain, unmatched_note
 from meshd.policy.selectors import Selector
-from meshd.policy.unmatched import advice, has_containers, no_match, shadowed, unmatched
+from meshd.policy.unmatched import advice, has_containers, keyword_note, no_match, unmatched
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed
 NAMED = 5  # the most selectors that one warning names
@@ -52,12 +52,14 @@ def check(
             listed = text_first([*map(str, unused)], NAMED)
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
         for rule in (msgspec.structs.replace(each, network=present.id) for each in section.rules):
-            warnings += spelling.kept_meaning(rule, spelling.existing(rule, policy.rules, services))
-        warnings += shadowed(section.selectors, present.endpoints, services)
+            warnings += spelling.keyword_warning(rule, spelling.existing(rule, policy.rules, services))
+        warnings += keyword_note(section.selectors, present.endpoints, services)
         if not section.tests:
             continue
         published = {service: settings.published for service, settings in services.items()}
-        scene = Scene(present.network, policy.policy(), present.endpoints, resolvers, published, hosts)
+        scene = PolicySnapshot(
+            present.network, policy.policy(), present.endpoints, resolvers, published, hosts
+        )
         unproven = 0
         for test in section.tests:
             absent = [] if test.future else [end for end in test.ends() if end in missing]
@@ -80,14 +82,16 @@ def check(
     return Checked(passed, warnings)
 
 
-def _failures(source: Source, scene: Scene, test: Expectation, absent: Sequence[Selector]) -> Iterator[str]:
+def _failures(
+    source: Source, scene: PolicySnapshot, test: Expectation, absent: Sequence[Selector]
+) -> Iterator[str]:
     """Yield the reasons why a test fails. ``absent`` are its selectors that should match, but do not."""
     for caller in test.sources:
         for called in test.destinations:
             with source.at(*test.place):
                 outcomes = scene.examine(caller, called, test.ports, direct=not test.allow)
             for wrong in (each for each in outcomes if each.verdict.allowed != test.allow):
-                note = imagined_note([wrong])
+                note = unmatched_note([wrong])
                 found = f"expected {'allow' if test.allow else 'deny'}, but {explain(wrong)}"
                 yield f"{found} ({note})" if note else found
     if absent:

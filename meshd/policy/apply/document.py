@@ -17,11 +17,11 @@ from meshd.policy.selectors import (
     Form,
     Ports,
     Selector,
-    excepting,
     parse_end,
     parse_port,
     parse_ports,
     parse_selector,
+    with_exceptions,
 )
 from meshd.services import spec
 from meshd.state.networks.request import NetworkRequest
@@ -89,14 +89,14 @@ def parse(name: str, content: bytes) -> Document:
     top = tables.read(name, content)
     if top.text("version", str(FORMAT)) != str(FORMAT):
         raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
-    top.only("version", "network", "dns")
+    top.check_keys("version", "network", "dns")
     networks = top.table("network")
     sections = {each: _section(each, networks.table(each)) for each in networks.values}
     return Document(top.source, sections, set(_dns(top.table("dns"), "")), empty=not top.values)
 
 
 def _section(name: str, table: Table) -> Section:
-    table.only(*NETWORK_KEYS, "service", "isolate", "allow", "test")
+    table.check_keys(*NETWORK_KEYS, "service", "isolate", "allow", "test")
     request = NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
@@ -136,7 +136,9 @@ def _services(services: Table) -> dict[str, spec.Settings]:
     found = {}
     for key in services.values:
         table = services.table(key)
-        table.only("select", "ports", "publish", "check", "affinity", "spread", "https", required=("ports",))
+        table.check_keys(
+            "select", "ports", "publish", "check", "affinity", "spread", "https", required=("ports",)
+        )
         given = spec.Settings(
             ports=table.texts("ports"),
             selector=tuple(part.strip() for text in table.texts("select") for part in text.split(",")),
@@ -155,7 +157,7 @@ def _services(services: Table) -> dict[str, spec.Settings]:
 
 
 def _isolate(table: Table) -> Isolate:
-    table.only("select", "ingress", "egress", "audit", "reject")
+    table.check_keys("select", "ingress", "egress", "audit", "reject")
     ingress, egress = table.flag("ingress"), table.flag("egress")
     if "ingress" in table.values and not (ingress or egress):
         raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
@@ -165,7 +167,7 @@ def _isolate(table: Table) -> Isolate:
 
 def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
     """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
-    table.only("from", "to", "except", "ports", required=("from", "to"))
+    table.check_keys("from", "to", "except", "ports", required=("from", "to"))
     (sources, destinations), ports = _ends(table), table.texts("ports")
     if "ports" in table.values and not ports:
         raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
@@ -173,7 +175,7 @@ def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
         parse_ports(ports)
     exceptions = table.texts("except")
     with table.source.at(*table.place, "except"):
-        excepting(INTERNET, exceptions)
+        with_exceptions(INTERNET, exceptions)
     for key, ends in (("from", sources), ("to", destinations)):
         for each in ends.values():
             selectors.setdefault(each, (*table.place, key))
@@ -182,7 +184,7 @@ def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
 
 
 def _test(table: Table) -> Expectation:
-    table.only("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
+    table.check_keys("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
     port, expect = table.text("port"), table.text("expect").lower()
     if expect not in ("allow", "deny"):
         raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")

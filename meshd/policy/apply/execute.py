@@ -66,17 +66,17 @@ class _Run:
                 await remove_network(self._cluster, target.present.id.hex())
         self._targets = [target for target in self._targets if not target.remove]
         orders = [order(target.present.policy, target.policy) for target in self._targets]
-        await self._set_services(lambda target: _narrowed(target.present.services, target.services))
+        await self._set_services(lambda target: _with_common_ports(target.present.services, target.services))
         for steps in zip(*(each.before for each in orders), strict=True):
-            await self._take(steps)
+            await self._commit_step(steps)
         for target in self._targets:
             await self._change_network(target)
-        await self._set_services(lambda target: _narrowed(target.services, target.present.services))
+        await self._set_services(lambda target: _with_common_ports(target.services, target.present.services))
         for steps in zip(*(each.after for each in orders), strict=True):
-            await self._take(steps)
+            await self._commit_step(steps)
         await self._set_services(lambda target: target.services)
 
-    async def _take(self, steps: Iterable[Step]) -> None:
+    async def _commit_step(self, steps: Iterable[Step]) -> None:
         """Commit one step of policy changes for each network, and wait until all hosts enforce the step."""
         editor = self._apply_ctx.editor
         await self.rollout.commit([
@@ -94,7 +94,7 @@ class _Run:
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
             await create_once(self._cluster, self._apply_ctx.cluster_lock, request, target.present.id)
         if target.restore is not None:
-            await adopted.give_name(self._cluster, target.restore)
+            await adopted.restore_name(self._cluster, target.restore)
         for update in target.updates:
             await update_network(
                 self._cluster,
@@ -135,11 +135,13 @@ class _Run:
             ).warnings
 
 
-def _narrowed(services: Mapping[str, Settings], others: Mapping[str, Settings]) -> dict[str, Settings]:
+def _with_common_ports(
+    services: Mapping[str, Settings], others: Mapping[str, Settings]
+) -> dict[str, Settings]:
     """Copy ``services``, keeping only the ports and addresses that ``others`` publishes for them too."""
     found = {}
     for name, settings in services.items():
-        theirs = portranges.readable(others[name].published if name in others else ())
-        both = (own.common(other) for own in portranges.readable(settings.published) for other in theirs)
+        theirs = portranges.parse_known(others[name].published if name in others else ())
+        both = (own.common(other) for own in portranges.parse_known(settings.published) for other in theirs)
         found[name] = settings._replace(published=tuple(map(str, filter(None, both)))[:PORTS_MAX])
     return found

@@ -11,7 +11,7 @@ from meshd.policy.apply.order import State
 from meshd.policy.apply.plan import Present
 from meshd.policy.selectors import NAME_PREFIX, Form, Selector
 from meshd.services.labelspec import LABEL
-from meshd.state.networks.lan import LAN_DRIVERS, asked_options, mode_of, parent_of
+from meshd.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
 from meshd.state.networks.request import BUILTIN_NAMES
 
 
@@ -65,7 +65,7 @@ def _section(present: Present) -> Iterator[str]:
 
 
 def _settings(network: Network) -> dict[str, object]:
-    options, on_lan = asked_options(network), network.driver in LAN_DRIVERS
+    options, on_lan = user_options(network), network.driver in LAN_DRIVERS
     # IPv4 first, as in a newly created network.
     subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
     return {

@@ -56,7 +56,9 @@ def order(old: State, new: State) -> Order:
     for state in (old, new):
         for id_, rule in state.rules.items():
             if changing & {rule.source, rule.destination}:
-                interim |= {records.id_of(each): each for each in _spelled_out(rule, state.services)}
+                interim |= {
+                    records.id_of(each): each for each in _without_service_names(rule, state.services)
+                }
             else:
                 interim[id_] = rule
     before = (
@@ -77,7 +79,7 @@ def to_write(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tup
     return tuple(entry for id_, entry in wanted.items() if not records.is_same(entry, there.get(id_)))
 
 
-def _spelled_out(rule: Rule, services: Mapping[str, Served]) -> Iterable[Rule]:
+def _without_service_names(rule: Rule, services: Mapping[str, Served]) -> Iterable[Rule]:
     """Yield rules that allow the same flows as ``rule``, but name no service."""
     ends: dict[tuple[str, str], list[Ports]] = {}
     for permit in sorted(expand(rule, services)):

@@ -81,9 +81,9 @@ class Target(NamedTuple):
                 yield Difference(action, "service", f"{name}/{service}", _settings_text(before, after))
         for entry in to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
             action = "change" if records.id_of(entry) in old.isolations else "add"
-            yield Difference(action, _kind(entry), name, requests.described(entry))
+            yield Difference(action, _kind(entry), name, requests.describe_entry(entry))
         for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
-            yield Difference("remove", _kind(entry), name, requests.described(entry))
+            yield Difference("remove", _kind(entry), name, requests.describe_entry(entry))
         if self.remove:
             yield Difference("remove", "network", name)
 
@@ -226,7 +226,7 @@ def check_published(document: Document, targets: Iterable[Target]) -> None:
     owners: PortIndex[tuple[tuple[str, str], PortRange]] = PortIndex()
     for target in targets:
         for name, settings in target.services.items():
-            for ports in portranges.readable(settings.published):
+            for ports in portranges.parse_known(settings.published):
                 own = target.present.network.name, name
                 section = document.networks.get(own[0])
                 for (other, theirs), _ in owners.clashing(ports.on_all_addresses()):

@@ -52,14 +52,16 @@ async def _apply_file(apply_ctx: ApplyContext, call: Call, body: ApplyRequest) -
     async with turn, apply_ctx.editor.lock:
         plan = await survey.make_plan(apply_ctx, parsed, prune=body.prune)
         changes = plan.differences()
-        warnings = await _carry_out(apply_ctx, parsed, plan, prune=body.prune) if not body.dry_run else []
+        warnings = (
+            await _execute_with_retry(apply_ctx, parsed, plan, prune=body.prune) if not body.dry_run else []
+        )
     if parsed.empty:
         warnings.append(f"{body.name} is empty")
     warnings += twins.warnings(cluster, apply_ctx.policy_ctx.service_table, apply_ctx.policy_ctx.policies)
     return Applied(changes, plan.checked.passed, body.dry_run, plan.checked.warnings + warnings)
 
 
-async def _carry_out(
+async def _execute_with_retry(
     apply_ctx: ApplyContext, parsed: document.Document, plan: survey.Plan, *, prune: bool
 ) -> list[str]:
     """Execute a plan, and plan again if a concurrent command got in its way. Return warnings."""
@@ -81,7 +83,7 @@ async def _carry_out(
 async def _export_file(apply_ctx: ApplyContext, call: Call) -> Exported:
     """Write the networks, services, DNS records and policy as a file."""
     async with apply_ctx.editor.lock:  # a running `apply` has temporary rules: don't export them
-        present, dns = [*survey.present(apply_ctx)], dict(apply_ctx.static_names)
+        present, dns = [*survey.current_networks(apply_ctx)], dict(apply_ctx.static_names)
     text = await trio.to_thread.run_sync(export, present, dns)
     return Exported(
         text,

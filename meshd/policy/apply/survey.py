@@ -21,7 +21,7 @@ from meshd.runtime.tables import Tables
 from meshd.services import labelspec, manage, spec
 from meshd.services.table import ServiceTable
 from meshd.state.internet import host_addresses
-from meshd.state.networks.added_subnets import plan_opening
+from meshd.state.networks.added_subnets import plan_addition
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, check_addable
 from meshd.state.networks.subnets import parse_subnets
@@ -42,7 +42,7 @@ class Plan(NamedTuple):
         return found + plan.dns_differences(self.dns_add, self.dns_remove)
 
 
-def present(apply_ctx: ApplyContext) -> Iterator[Present]:
+def current_networks(apply_ctx: ApplyContext) -> Iterator[Present]:
     """Yield a snapshot of each network. If networks share a name, yield only the one that it resolves to."""
     cluster = apply_ctx.cluster
     for id_, network in cluster.networks.items():
@@ -64,7 +64,7 @@ def present(apply_ctx: ApplyContext) -> Iterator[Present]:
 async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool) -> Plan:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     cluster = apply_ctx.cluster
-    source, there = document.source, {each.network.name: each for each in present(apply_ctx)}
+    source, there = document.source, {each.network.name: each for each in current_networks(apply_ctx)}
     restored = _restore_names(cluster, document, there)
     with source.at():
         if prune and document.empty:
@@ -72,7 +72,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
                 "the file is empty, so --prune would remove everything", "to do that, write: version = 1"
             )
         targets = {
-            name: _unmentioned(cluster, there[name], prune=prune)
+            name: _target_of_unmentioned(cluster, there[name], prune=prune)
             for name in there
             if name not in document.networks
         }
@@ -81,7 +81,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
     # Plan networks with explicit subnets first, so that automatic allocation cannot take those subnets.
     for name, section in sorted(document.networks.items(), key=lambda each: not each[1].request.subnets):
         with source.at(*section.place):
-            start = there.get(name) or await _future(cluster, section, claims)
+            start = there.get(name) or await _plan_new_network(cluster, section, claims)
         targets[name] = plan.target_of(source, section, start, new=name not in there, prune=prune)
         if name in restored:
             targets[name] = targets[name]._replace(restore=section.request)
@@ -112,7 +112,7 @@ def _restore_names(cluster: Cluster, document: Document, there: dict[str, Presen
     return restored
 
 
-def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
+def _target_of_unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
     """Return the desired state of a network that the file does not mention."""
     if not prune or network.network.removing:
         return Target(network, network.services, network.policy)
@@ -121,18 +121,20 @@ def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
         return Target(
             network, {name: network.services[name] for name in network.declared}, State(services=meanings)
         )
-    users = removal.users_of(tables, networks.by_id(tables, network.id), tables.endpoints.on(network.id))
+    users = removal.blocking_endpoints(
+        tables, networks.by_id(tables, network.id), tables.endpoints.on(network.id)
+    )
     plan.check_unused(network, sorted(tables.endpoints[id_].name for id_ in users))
     return Target(network, {}, State(), remove=True)
 
 
-async def _future(cluster: Cluster, section: Section, claims: Claims) -> Present:
+async def _plan_new_network(cluster: Cluster, section: Section, claims: Claims) -> Present:
     """Validate and describe a network that is to be created.
 
     The network is added to ``claims``, so that networks planned later cannot take its subnets.
     """
     id_ = networks.fresh_id(cluster, cluster.entropy)
-    claims[id_] = network = await networks.planned(cluster, section.request, id_, claims)
+    claims[id_] = network = await networks.plan_settings(cluster, section.request, id_, claims)
     return Present(id_, network)
 
 
@@ -142,9 +144,9 @@ def _claim_added(tables: Tables, target: Target, claims: Claims) -> None:
     for each in target.updates:
         if prefixes := parse_subnets(each.add_subnets, "subnet"):
             if claims[id_].driver != "bridge":
-                update.reachable_opener(tables, networks.by_id(tables, id_))
+                update.reachable_subnet_adder(tables, networks.by_id(tables, id_))
             check_addable(claims[id_], prefixes, claims, tables.hosts, tables.me)
-            opened = plan_opening(id_, claims[id_], prefixes, each.gateways)
+            opened = plan_addition(id_, claims[id_], prefixes, each.gateways)
             claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
 
 
@@ -177,7 +179,7 @@ async def _check_hosts(
 
 
 def _published(services: Mapping[str, spec.Settings]) -> Iterator[portranges.PortRange]:
-    return (ports for each in services.values() for ports in portranges.readable(each.published))
+    return (ports for each in services.values() for ports in portranges.parse_known(each.published))
 
 
 def _item(id_: NetworkId, network: Network) -> Item:

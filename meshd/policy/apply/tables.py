@@ -59,14 +59,14 @@ class Table:
     def __init__(self, source: Source, place: Place, values: Any) -> None:
         self.source, self.place = source, place
         if not isinstance(values, dict):
-            raise self.error(f"expected a table, but found {_shown(values)}")
+            raise self.error(f"expected a table, but found {_value_text(values)}")
         self.values: dict[str, Any] = values
 
     def error(self, what: str, hint: str = "", *keys: str | int) -> BadRequest:
         """Build an error about this TOML table or, if ``keys`` are given, about the value at that path."""
         return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}{UNCHANGED}", hint)
 
-    def only(self, *known: str, required: tuple[str, ...] = ()) -> None:
+    def check_keys(self, *known: str, required: tuple[str, ...] = ()) -> None:
         """Raise BadRequest if this TOML table has a key that is not in ``known``, or lacks a required key."""
         for key in self.values:
             if key not in known:
@@ -81,14 +81,16 @@ class Table:
         """Return the boolean under ``key``, or False if the key is absent."""
         value = self.values.get(key, False)
         if not isinstance(value, bool):
-            raise self.error(f"expected true or false, but found {_shown(value)}", "", key)
+            raise self.error(f"expected true or false, but found {_value_text(value)}", "", key)
         return value
 
     def number(self, key: str, highest: int) -> int | None:
         """Return the integer under ``key``, which must be 1 to ``highest``, or None if the key is absent."""
         value = self.values.get(key)
         if value is not None and (type(value) is not int or not 1 <= value <= highest):
-            raise self.error(f"expected a number from 1 to {highest}, but found {_shown(value)}", "", key)
+            raise self.error(
+                f"expected a number from 1 to {highest}, but found {_value_text(value)}", "", key
+            )
         return value
 
     def text(self, key: str, default: str = "") -> str:
@@ -106,9 +108,9 @@ class Table:
         if type(value) is int:  # accept a bare number, so that a port number needs no quotes
             return str(value)
         if not isinstance(value, str) or not value:
-            raise self.error(f"expected text in quotes, but found {_shown(value)}", "", *keys)
-        if blemish := toml.blemish(value):
-            raise self.error(f"{_shown(value)} has {blemish}", "", *keys)
+            raise self.error(f"expected text in quotes, but found {_value_text(value)}", "", *keys)
+        if blemish := toml.encoding_problem(value):
+            raise self.error(f"{_value_text(value)} has {blemish}", "", *keys)
         return value
 
     def pairs(self, key: str) -> dict[str, str]:
@@ -117,7 +119,7 @@ class Table:
         for name, value in table.values.items():
             if not isinstance(value, str):
                 hint = "put a key that contains a dot in quotes" if isinstance(value, dict) else ""
-                raise table.error(f"expected text in quotes, but found {_shown(value)}", hint, name)
+                raise table.error(f"expected text in quotes, but found {_value_text(value)}", hint, name)
         return table.values
 
     def table(self, key: str) -> "Table":
@@ -132,7 +134,7 @@ class Table:
         return [Table(self.source, (*self.place, key, index), each) for index, each in enumerate(value)]
 
 
-def _shown(value: object) -> str:
+def _value_text(value: object) -> str:
     if isinstance(value, (dict, list)):
         return "a table" if isinstance(value, dict) else "a list"
     if isinstance(value, str):

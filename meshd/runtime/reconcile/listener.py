@@ -89,8 +89,8 @@ class EventListener:
             return  # a full comparison is already scheduled
         if not (_affects_own_objects(event) or (foreign_device and self._affects_lan(event))):
             return
-        if event.row and event.told and len(self._changed_entries) < ENTRY_REPAIRS_MAX:
-            self._changed_entries[event.row] = event.told
+        if event.row and event.entry and len(self._changed_entries) < ENTRY_REPAIRS_MAX:
+            self._changed_entries[event.row] = event.entry
             self._wake()
         else:
             self._comparisons.request_after_burst(now)

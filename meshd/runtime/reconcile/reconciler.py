@@ -23,7 +23,7 @@ from meshd.plan.rulesets import Expiring, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime import reports, wakeups
-from meshd.runtime.passage import Passage
+from meshd.runtime.forwarding import ForwardingManager
 from meshd.runtime.reconcile.listener import EventListener
 from meshd.runtime.reconcile.pending import PendingAttach, PendingChanges
 from meshd.runtime.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallSchedule
@@ -31,7 +31,7 @@ from meshd.runtime.reconcile.writer import Desired, Findings, KernelWriter
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.singleflight import SingleFlight
 from meshd.runtime.tunnels import Tunnels
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from meshd.runtime.worker import Worker
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class Reconciler:
         deletions_allowed: Callable[[], bool],
         report: Callable[[object], None],
         tunnels: Tunnels,
-        loop: Loop | None = None,
+        loop: Heartbeat | None = None,
         used: Callable[[], float] = time.thread_time,
     ) -> None:
         """Create a reconciler. Nothing is read or written until ``start``.
@@ -71,11 +71,11 @@ class Reconciler:
         self._deletions_allowed = deletions_allowed
         self._report = report
         self.tunnels = tunnels
-        self._loop = loop or Loop()
+        self._loop = loop or Heartbeat()
         self._worker = Worker("meshd-kernel")
         self._rulesets = Rulesets()
-        self._passage = Passage(namespace.openings, namespace.transit)
-        self._writer = KernelWriter(namespace, self._rulesets, self._passage, tunnels, used)
+        self._forwarding = ForwardingManager(namespace.openings, namespace.transit)
+        self._writer = KernelWriter(namespace, self._rulesets, self._forwarding, tunnels, used)
         self._wakeup = trio.Event()
         self._changes = PendingChanges(self._wake)
         self._comparisons = ComparisonSchedule(self._wake)
@@ -99,7 +99,7 @@ class Reconciler:
         """
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
 
-    async def held(self, ruleset: Ruleset) -> Elements:
+    async def read_elements(self, ruleset: Ruleset) -> Elements:
         """Return the nftables set elements that a ruleset's tables have in the kernel. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).held)
 
@@ -133,7 +133,7 @@ class Reconciler:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._listener.run, self._events)
                 while True:
-                    self._loop.goes_round()
+                    self._loop.beat()
                     await self._step()
         finally:
             self._changes.close()
@@ -142,7 +142,7 @@ class Reconciler:
         """Undo the remaining firewall changes after this host has left the cluster. Raises KernelError."""
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
-        await self.in_kernel_thread(self._passage.remove)
+        await self.in_kernel_thread(self._forwarding.remove)
 
     async def remove_barrier(self, *rulesets: Ruleset) -> None:
         """Delete the policy barrier and these rulesets' tables, just before exiting. Raises KernelError."""
@@ -160,7 +160,7 @@ class Reconciler:
         link was created. Without arguments, everything is updated.
         """
         if endpoint_id is not None and self._is_programmed(endpoint_id):
-            return  # the attach has already programmed this endpoint (see ``coming``)
+            return  # the attach has already programmed this endpoint (see ``attaching``)
         if network_id is None:
             self._changes.add_everything()
         elif endpoint_id is None:
@@ -184,7 +184,7 @@ class Reconciler:
         await self._changes.wait()
 
     @asynccontextmanager
-    async def coming(
+    async def attaching(
         self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment, spec: PeerSpec
     ) -> AsyncIterator[None]:
         """Program a local endpoint into the kernel before its record is written.
@@ -228,10 +228,10 @@ class Reconciler:
     def _view_with_attaches(self) -> View:
         """Return the cluster state, plus the endpoints that are being attached and have no record yet."""
         coming = {id_: (each.endpoint, each.attachment) for id_, each in self._attaches.items()}
-        return msgspec.structs.replace(self._view(), coming=coming) if coming else self._view()
+        return msgspec.structs.replace(self._view(), pending_attaches=coming) if coming else self._view()
 
     @contextmanager
-    def making(self, link: str) -> Iterator[None]:
+    def protecting(self, link: str) -> Iterator[None]:
         """Keep the reconciler from deleting the device ``link`` during the ``with`` block.
 
         An attach creates the device before the endpoint's record. Call ``changed`` before the block exits.
@@ -246,7 +246,7 @@ class Reconciler:
         """Run blocking kernel work, such as creating a veth pair, on the reconciler's worker thread."""
         return await self._worker.run(function, *args)
 
-    async def spare(self, port: str, spared: bool) -> None:
+    async def exempt_from_barrier(self, port: str, spared: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
         await self.in_kernel_thread(self._writer.exempt_port, port, spared)
 
@@ -274,7 +274,7 @@ class Reconciler:
 
     def blocked(self) -> Mapping[Named, KernelError]:
         """Return the accept rules that could not be added to other firewalls' forward chains, and why."""
-        return self._passage.blocked
+        return self._forwarding.blocked
 
     def refused_filters(self) -> Mapping[Slot, KernelError]:
         """Return the tc filters of the policy barrier that the kernel has rejected, and why."""
@@ -310,7 +310,7 @@ class Reconciler:
             foreign_fdb = self._listener.foreign_fdb_possible
             found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel(), foreign_fdb)
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
-            await self.in_kernel_thread(self._passage.add_findings, found)
+            await self.in_kernel_thread(self._forwarding.add_findings, found)
             await self.in_kernel_thread(self._writer.add_barrier_findings, found)
             if scheduled == self._changes.scheduled:
                 return found
@@ -363,7 +363,7 @@ class Reconciler:
         await self.in_kernel_thread(self._writer.apply, batch, desired, peers)
         self._retry_failures()
         self._changes.done(batch)
-        self._report_passage()
+        self._report_forwarding()
 
     async def _repair_entries(self, entries: Mapping[RowKey, EntryEvent]) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
@@ -386,9 +386,9 @@ class Reconciler:
         now, contested = trio.current_time(), self._writer.status.contested
         self._firewall_checks.begin()
         await self.in_kernel_thread(self._writer.repair_firewalls, now)
-        self._firewall_checks.end(now, trio.current_time(), failed=self._passage.failed)
+        self._firewall_checks.end(now, trio.current_time(), failed=self._forwarding.failed)
         self._retry_failures()
-        self._report_passage()
+        self._report_forwarding()
         self._report_contested(contested)
 
     async def _compare(self, *, deletions: bool) -> None:
@@ -416,17 +416,17 @@ class Reconciler:
             self._report(reports.DevicesCutOff(result.cut_off))
         if result.repaired_extras:
             self._report(reports.ExtrasRepaired(result.repaired_extras))
-        self._report_passage()
+        self._report_forwarding()
         self._report_contested(contested)
 
     def _retry_failures(self) -> None:
-        status, passage = self._writer.status, self._passage
+        status, passage = self._writer.status, self._forwarding
         refused = status.failed or status.refused_filters or self._rulesets.failed() or passage.blocked
         failed = bool(refused) or passage.failed or self.tunnels.trouble is not None
         self._comparisons.retry(trio.current_time(), failed=failed)
 
-    def _report_passage(self) -> None:
-        for event in self._passage.take_reports():
+    def _report_forwarding(self) -> None:
+        for event in self._forwarding.take_reports():
             self._report(event)
 
     def _report_contested(self, before: Set[Named]) -> None:

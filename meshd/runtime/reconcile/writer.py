@@ -15,7 +15,7 @@ from meshd.model import EndpointId, NetworkId
 from meshd.plan.barrier import Slot
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import DelLink, Op, PutLink, singly
+from meshd.plan.changes.ops import DelLink, Op, PutLink, expand_bulk
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
 from meshd.plan.firewall import render
@@ -23,7 +23,7 @@ from meshd.plan.objects import Finding
 from meshd.plan.rulesets import Changes, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
-from meshd.runtime.passage import Passage
+from meshd.runtime.forwarding import ForwardingManager
 from meshd.runtime.reconcile.pending import Batch
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.tunnels import Tunnels
@@ -72,11 +72,16 @@ class KernelWriter:
         self,
         namespace: Namespace,
         rulesets: Rulesets,
-        passage: Passage,
+        passage: ForwardingManager,
         tunnels: Tunnels,
         cpu_time: Callable[[], float],
     ) -> None:
-        self._namespace, self._rulesets, self._passage, self._tunnels = namespace, rulesets, passage, tunnels
+        self._namespace, self._rulesets, self._forwarding, self._tunnels = (
+            namespace,
+            rulesets,
+            passage,
+            tunnels,
+        )
         self._cpu_time = cpu_time
         self._cache = KernelCache()
         self._barrier = namespace.barrier
@@ -85,16 +90,18 @@ class KernelWriter:
     def _publish(self) -> None:
         cache, barrier = self._cache, self._barrier
         counts = cache.counts()
-        counts["missing"] += self._rulesets.failed() + len(self._passage.blocked) + len(barrier.refused)
+        counts["missing"] += self._rulesets.failed() + len(self._forwarding.blocked) + len(barrier.refused)
         self.status = KernelStatus(
             failed=dict(cache.failed),
             refused_filters=dict(barrier.refused),
             vanished=dict(cache.local.vanished),
             orphans=dict(cache.local.orphans),
             counts=counts,
-            contested=frozenset(cache.fights.going),
+            contested=frozenset(cache.flapping.contested),
             has_barrier=barrier.in_use,
-            deletions_withheld=cache.withheld or self._rulesets.inherit() or bool(barrier.inherited),
+            deletions_withheld=cache.deletions_withheld
+            or self._rulesets.has_inherited()
+            or bool(barrier.inherited),
         )
 
     # --- changes and repairs --------------------------------------------------------------------------------
@@ -113,16 +120,16 @@ class KernelWriter:
 
     def repair_entries(self, entries: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[Op], bool]:
         """Repair changed FDB and neighbour entries. Return the applied ops, and whether they were enough."""
-        ops, enough = self._cache.touched(entries, now)
+        ops, enough = self._cache.handle_entry_events(entries, now)
         self._apply_ops(ops)
         done = [op for op in ops if op not in self._cache.failed]
-        self._cache.repaired(done, now)
+        self._cache.count_repairs(done, now)
         self._publish()
         return done, enough and len(done) == len(ops)
 
     def repair_firewalls(self, now: float) -> None:
         """Follow other programs' changes to their firewalls and to IP forwarding."""
-        self._cache.fights.note_rules(self._passage.repair(), now)
+        self._cache.flapping.note_rules(self._forwarding.repair(), now)
         self._publish()
 
     def compare(
@@ -156,7 +163,7 @@ class KernelWriter:
         for name in protected:
             dump.ours.links.pop(name, None)
         ops, repairs = cache.compare(view, dump.ours, now, deletions=deletions, devices=dump.devices)
-        unrecorded = cache.unrecorded()
+        unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
         links, has_rules = cache.have.links, self._rulesets.marks_packets()
         result.repaired_extras += self._barrier.repair(links, has_rules=has_rules, deletions=deletions)
@@ -198,14 +205,14 @@ class KernelWriter:
         except KernelError as error:
             # Count all operations as failed. The next comparison with the kernel finds out which of them
             # succeeded.
-            refused = [(op, error) for op in singly(ops)]
+            refused = [(op, error) for op in expand_bulk(ops)]
         self._cache.done(ops, refused)
 
     def _enable_forwarding(self, view: View, changed: Set[NetworkId]) -> None:
         """Let the host forward the packets of its networks among ``changed``."""
         here = (view.networks[id_] for id_ in self._cache.networks() & changed if id_ in view.networks)
         bridged = (network for network in here if network.driver in BRIDGED_DRIVERS)
-        self._passage.follow(view, bridged, in_use=bool(self._cache.have.firewall))
+        self._forwarding.follow(view, bridged, in_use=bool(self._cache.have.firewall))
 
     def exempt_port(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
@@ -251,7 +258,7 @@ class KernelWriter:
     def release_forwarding(self) -> None:
         """Turn off the forwarding that the daemon turned on, unless a network needs it."""
         if not self._cache.have.firewall:
-            self._passage.release()
+            self._forwarding.release()
 
 
 def _about_fdb(found: Iterable[Finding]) -> bool:

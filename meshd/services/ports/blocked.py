@@ -15,7 +15,7 @@ from meshd.plan import names
 from meshd.plan.host import refusals, remedies, verdicts
 from meshd.plan.objects import Chain
 from meshd.services.ports import flows
-from meshd.services.ports.flows import Flow, Probe, Way
+from meshd.services.ports.flows import Flow, Probe, TrafficKind
 
 BLOCKED = AlarmKind("port-blocked", check="other firewalls")
 COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these have been run
@@ -28,7 +28,10 @@ _SET_RPFILTER = {  # from the strictest value to the loosest
     )
     for value in ("strict", "loose", "no")
 }
-_HOST_ACCESS = {Way.SENT: "loose", Way.FROM_HOST: "no"}  # the IPv6_rpfilter that each of these flows needs
+_HOST_ACCESS = {
+    TrafficKind.SENT: "loose",
+    TrafficKind.FROM_HOST: "no",
+}  # the IPv6_rpfilter that each of these flows needs
 
 
 class _Block(NamedTuple):
@@ -81,11 +84,14 @@ def _by_rules(
             for base in bases:
                 if base["family"] not in ("inet", "ip" if flow.version == 4 else "ip6"):
                     continue
-                found = [refusals.certain(table.rules, base, packet) for packet in probe.packets]
+                found = [refusals.certain_refusal(table.rules, base, packet) for packet in probe.packets]
                 if not all(found) or found[0] is None:
                     continue
                 chain, rule = foreign.chain_of(base), found[0].rule or {}
-                if any(verdicts.tested(part).startswith("fib ") for part in verdicts.significant(rule)):
+                if any(
+                    verdicts.tested_field(part).startswith("fib ")
+                    for part in verdicts.significant_parts(rule)
+                ):
                     early = probe.hook == "prerouting" and not flows.sees_container_address(
                         flow, base["prio"]
                     )

@@ -14,7 +14,7 @@ DSTNAT = -100  # the priority at which DNAT happens
 FIREWALLD_PREROUTING = 10  # the priority that the table ``uplinks`` takes care of (rules.py)
 
 
-class Way(Enum):
+class TrafficKind(Enum):
     """How traffic reaches a port. The value describes the traffic in a message."""
 
     PUBLISHED = "published port {port} of {owner}"
@@ -29,7 +29,7 @@ class Way(Enum):
 class Flow(NamedTuple):
     """One kind of traffic that must pass this host's firewalls."""
 
-    way: Way
+    way: TrafficKind
     owner: str  # such as "service web"
     bridge: str
     version: int  # the IP version
@@ -53,7 +53,7 @@ class Flow(NamedTuple):
         """Return whether this is a published port that is open on an interface's address."""
         ip = ip_address(uplink.ip)
         is_open = ip.version == self.version and (self.within is None or ip in self.within)
-        return self.way is Way.PUBLISHED and is_open
+        return self.way is TrafficKind.PUBLISHED and is_open
 
 
 class Probe(NamedTuple):
@@ -76,7 +76,7 @@ def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
         "meta l4proto": flow.protocol,
         "ip protocol" if flow.version == 4 else "ip6 nexthdr": flow.protocol,
         "ct state": "new",
-        "ct status": "dnat" if flow.way in (Way.PUBLISHED, Way.CALLED) else "",
+        "ct status": "dnat" if flow.way in (TrafficKind.PUBLISHED, TrafficKind.CALLED) else "",
         "meta oifname": flow.bridge,
     }
     request = {
@@ -85,26 +85,28 @@ def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
     }
     request |= {"ct original proto-dst": flow.ports[0]} if packet["ct status"] else {}
     match flow.way:
-        case Way.PUBLISHED:
+        case TrafficKind.PUBLISHED:
             open_on = [each for each in uplinks if flow.is_on(each)]
             if open_on:
                 yield Probe("forward", [_arriving(request, each.device) for each in open_on])
             for each in (each for each in open_on if each.is_second):
                 astray = _arriving(request, each.device, strict=False, marked=False)
                 yield from (Probe(hook, [astray], each.device) for hook in ("prerouting", "forward"))
-        case Way.CALLED:
+        case TrafficKind.CALLED:
             yield Probe("forward", [_arriving(request, flow.bridge)])
-        case Way.FORWARDED:
+        case TrafficKind.FORWARDED:
             forwarded = _arriving(request, flow.bridge, strict=False)
             yield from (Probe(hook, [forwarded]) for hook in ("prerouting", "forward"))
             to_client = dict.fromkeys((f"{flow.protocol} dport", "th dport"), CLIENT_PORT)
             yield Probe("output", [{**packet, **to_client, "ct state": "untracked"}])
-        case Way.CHECKED:
+        case TrafficKind.CHECKED:
             yield Probe("output", [request])
-        case Way.SENT:
+        case TrafficKind.SENT:
             for hook, marked in (("prerouting", flow.marked), ("forward", False)):
                 yield Probe(hook, [_arriving(_anywhere(packet), flow.bridge, strict=False, marked=marked)])
-        case Way.FROM_HOST:  # even a loose check fails, because the source is one of the host's addresses
+        case (
+            TrafficKind.FROM_HOST
+        ):  # even a loose check fails, because the source is one of the host's addresses
             own = {**packet, "ct state": "untracked", "fib saddr": False, "fib saddr . mark": False}
             for hook in ("prerouting", "forward"):
                 yield Probe(hook, [_arriving(own, flow.bridge, strict=False, marked=False)])

@@ -27,7 +27,7 @@ from meshd.plan.names import ACCESS_BITS, ACCESS_MARKS
 from meshd.plan.rulesets import Ruleset
 from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family, zones
-from meshd.services.ports.flows import Flow, Way
+from meshd.services.ports.flows import Flow, TrafficKind
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.kubernetes import is_kubernetes
 
@@ -99,15 +99,15 @@ class HostAccess:
             network = self._cluster.networks[id_]
             always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
             for version in versions:
-                flow = Flow(Way.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
+                flow = Flow(TrafficKind.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
                 yield flow._replace(marked=id_ in self._marks and self.ruleset.error is None)
                 if always_filtered or brnetfilter.is_on(version):
-                    yield flow._replace(way=Way.FROM_HOST)
+                    yield flow._replace(way=TrafficKind.FROM_HOST)
 
     def _networks(self) -> dict[NetworkId, list[int]]:
         """Map each overlay on which this host has its own endpoint to that endpoint's IP versions."""
         cluster = self._cluster
-        own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.hosts_own())))
+        own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.host_access())))
         return {
             each.network: [*map(family, each.ips)]
             for each in own
@@ -146,9 +146,9 @@ class HostAccess:
 def _uses_mark(firewalls: foreign.Firewalls) -> bool:
     """Return whether a table on the prerouting hook has a strict reverse-path rule that uses the mark."""
     return any(
-        verdicts.tested(part) == "fib saddr . mark . iif"
+        verdicts.tested_field(part) == "fib saddr . mark . iif"
         for table, bases in firewalls.on("prerouting").items()
         for chain in {*table.chains, *(base["name"] for base in bases)}
         for rule in table.rules(chain)
-        for part in verdicts.significant(rule)
+        for part in verdicts.significant_parts(rule)
     )

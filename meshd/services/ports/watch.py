@@ -13,7 +13,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family
 from meshd.services.health import checks_of
 from meshd.services.ports import blocked
-from meshd.services.ports.flows import Flow, Way
+from meshd.services.ports.flows import Flow, TrafficKind
 from meshd.services.ports.hostaccess import HostAccess
 from meshd.services.ports.rules import Tables
 from meshd.services.table import ServiceId, ServiceTable
@@ -90,35 +90,35 @@ class PortWatch:
             yield from _of_endpoint(endpoint)
         cluster = self._cluster
         for id_, service in self._services.items():
-            yield from _of_service(service, Way.PUBLISHED)
+            yield from _of_service(service, TrafficKind.PUBLISHED)
             if not cluster.endpoints.at(service.network, cluster.me):
                 continue
-            yield from _of_service(service, Way.CALLED)
+            yield from _of_service(service, TrafficKind.CALLED)
             local = (each.id for each in self._services.backends(id_) if each.endpoint.host == cluster.me)
             if (backend := next(local, None)) is None:
                 continue
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
-                yield from _of_service(service, Way.FORWARDED)
+                yield from _of_service(service, TrafficKind.FORWARDED)
             if check := checks_of(self._services, backend).get(service.name):
                 owner, bridge = f"service {service.name}", names.bridge(service.network)
                 for version in map(family, service.ips):
-                    yield Flow(Way.CHECKED, owner, bridge, version, "tcp", target=check.port)
+                    yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
 def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
     owner, bridge = f"endpoint {endpoint.name}", names.bridge(endpoint.network)
-    for each in publish.readable(endpoint.published):
+    for each in publish.parse_known(endpoint.published):
         within = None if each.address is None else ip_network(text_ip(each.address))
         ports, protocol = range(each.first, each.first + each.count), PROTOCOL_NAMES[each.protocol]
         for version in sorted({*each.families()} & {*map(family, endpoint.ips)}):
-            yield Flow(Way.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
+            yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
 
 
-def _of_service(service: Service, way: Way) -> Iterator[Flow]:
+def _of_service(service: Service, way: TrafficKind) -> Iterator[Flow]:
     """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
     owner, bridge = f"service {service.name}", names.bridge(service.network)
-    own, published = map(portranges.readable, (service.ports, service.published))
+    own, published = map(portranges.parse_known, (service.ports, service.published))
     to_backends = (part for each in published for part in portranges.to_backends(each, own))
-    for each in own if way is Way.CALLED else to_backends:
+    for each in own if way is TrafficKind.CALLED else to_backends:
         for version in filter(each.has_family, map(family, service.ips)):
             yield Flow(way, owner, bridge, version, each.protocol, each.ports, each.target, each.where)

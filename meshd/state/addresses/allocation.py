@@ -23,8 +23,8 @@ from meshd.model import EndpointId, HostId
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import Block, GrantBook
 from meshd.state.addresses.layout import IndexSpace
-from meshd.state.addresses.singles import SERVICES, singles_of
-from meshd.state.addresses.spans import aligned, count
+from meshd.state.addresses.singles import SERVICES, pseudo_network_id
+from meshd.state.addresses.spans import aligned_blocks, count
 from meshd.state.addresses.usage import NetworkUse, Usage
 
 LOW_WATER = 0.25  # prefetch a block when less than this fraction of the host's own addresses is free
@@ -116,7 +116,7 @@ def choose(
     """
     use = usage.of(space.network)
     if want is not None:
-        return _explicit(space, book, use, me, want, mine, tried, name_of)
+        return _choose_requested(space, book, use, me, want, mine, tried, name_of)
     had = book.owned(space.network, me)
     valid = [block for block in had if book.valid(block.grant)]
     owned = [block for block in valid if block.grant not in book.provisional]
@@ -132,23 +132,23 @@ def choose(
     ]
     if waiting and me not in tried:
         raise Unconfirmed(f"space of network {space.name}", [block.grant for block in waiting])
-    others = [holding for holding in holdings(space, book, usage) if holding.owner != me]
-    kept = _kept(space, owned, use)
+    others = [holding for holding in free_space_by_owner(space, book, usage) if holding.owner != me]
+    kept = _kept_for_return(space, owned, use)
     is_hoarding = len(kept) * (len(others) + 1) > KEPT_SHARE * (space.auto[1] - space.auto[0])
-    if is_hoarding and not use.cooling(kept[0], now):
+    if is_hoarding and not use.is_cooling_down(kept[0], now):
         return kept[0]
     askable = [holding.owner for holding in others if holding.free and holding.owner not in tried]
     if askable:
         what = f"this host has no free address in network {space.name}"
         raise NeedBlock(what, askable, size=space.size)
     inherited = (_never_used(space, valid, use), _least_recently_released(space, valid, use))
-    for last in (cooled, *kept[:1], *inherited, *_kept(space, valid, use)[:1]):
+    for last in (cooled, *kept[:1], *inherited, *_kept_for_return(space, valid, use)[:1]):
         if last is not None:
             return last
-    raise _exhausted(space, book, [holding for holding in others if holding.free], name_of)
+    raise _exhausted_error(space, book, [holding for holding in others if holding.free], name_of)
 
 
-def _explicit(
+def _choose_requested(
     space: IndexSpace,
     book: GrantBook,
     use: NetworkUse,
@@ -167,7 +167,7 @@ def _explicit(
         raise AddressInUse(f"{ip} is in use by endpoint {min(holders).hex()}", holders)
     found = book.block_of(space.network, want)
     if found is None:
-        raise _unowned(ip, space, book, want, name_of)
+        raise _no_owner_error(ip, space, book, want, name_of)
     owner, leaf = found
     if owner == me:
         if not book.valid(leaf.grant):
@@ -175,7 +175,7 @@ def _explicit(
         return want
     if owner == SERVICES:
         raise Unavailable(f"{ip} is reserved for a service", "choose another address")
-    if owner == singles_of(space.network):
+    if owner == pseudo_network_id(space.network):
         raise Unavailable(
             f"{ip} is allocated separately from its paired address in the other IP family",
             "request this address on its own",
@@ -188,12 +188,12 @@ def _explicit(
     if owner in tried:
         raise Unavailable(
             f"{ip} is in a block owned by {name_of(owner)}, which did not transfer it",
-            f"choose another address, or bring {_back(name_of(owner))}",
+            f"choose another address, or bring {_bring_back_hint(name_of(owner))}",
         )
     raise NeedBlock(f"{ip} is in a block owned by {name_of(owner)}", [owner], size=1)
 
 
-def _unowned(
+def _no_owner_error(
     ip: str, space: IndexSpace, book: GrantBook, want: int, name_of: Callable[[HostId], str]
 ) -> Unavailable:
     """Return the error that explains why an index has no owner."""
@@ -218,12 +218,12 @@ def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int |
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.auto_part(block.start, block.end)):
             is_new = index not in use.holders and index not in use.released and index not in use.kept
-            if is_new and _choosable(space, index):
+            if is_new and _is_allocatable(space, index):
                 return index
     return None
 
 
-def _choosable(space: IndexSpace, index: int) -> bool:
+def _is_allocatable(space: IndexSpace, index: int) -> bool:
     return space.why_reserved(index) is None and not space.looks_like_network(index)
 
 
@@ -235,30 +235,30 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
         for index, at in use.released.items()
         if index not in use.holders
         and index not in use.kept
-        and _choosable(space, index)
+        and _is_allocatable(space, index)
         and any(start <= index < end for start, end in parts)
     )
     return min(free, default=(0.0, None))[1]
 
 
-def _kept(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
+def _kept_for_return(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
     """List the free indices in ``owned`` that are kept for stopped containers, oldest release first."""
     parts = [space.auto_part(block.start, block.end) for block in owned]
     free = (
         index
         for index in use.kept
         if index not in use.holders
-        and _choosable(space, index)
+        and _is_allocatable(space, index)
         and any(start <= index < end for start, end in parts)
     )
     return sorted(free, key=lambda index: max(use.kept[index]))
 
 
-def _back(name: str) -> str:
+def _bring_back_hint(name: str) -> str:
     return f"{name} back; if it is permanently off: {shell.forget(name)}"
 
 
-def _exhausted(
+def _exhausted_error(
     space: IndexSpace, book: GrantBook, others: list[FreeSpace], name_of: Callable[[HostId], str]
 ) -> Unavailable:
     """Return an error that names the hosts with free addresses, or says that there are none."""
@@ -268,7 +268,7 @@ def _exhausted(
         told = ", ".join(named) + (f", and {rest} more hosts have free addresses" if rest else "")
         return Unavailable(
             f"no free address of network {space.name} is reachable: {told}",
-            f"remove endpoints on this host, or bring {_back(name_of(others[0].owner))}",
+            f"remove endpoints on this host, or bring {_bring_back_hint(name_of(others[0].owner))}",
         )
     if next(book.blocks(space.network), None) is None:
         return Unavailable(
@@ -278,27 +278,27 @@ def _exhausted(
     return Full(space.name, space.usable(*space.auto))
 
 
-def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
+def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
     """Count each owner's free indices for automatic allocation. Owners that can grant most come first."""
-    used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
+    used, nobody = usage.of(space.network).used, (pseudo_network_id(space.network), SERVICES)
     free: Counter[HostId] = Counter()
     givable: Counter[HostId] = Counter()
     for owner, block in book.blocks(space.network):
         if owner is not None and owner not in nobody:
-            part = _free(space, used, *space.auto_part(block.start, block.end))
+            part = _count_free(space, used, *space.auto_part(block.start, block.end))
             free[owner] += part
             givable[owner] += part if block.depth < GRANT_DEPTH_MAX else 0
     found = [FreeSpace(owner, free[owner], givable[owner]) for owner in free]
     return sorted(found, key=lambda holding: (-holding.givable, -holding.free, holding.owner))
 
 
-def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
+def _count_free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count the indices in ``[start, end)`` that can be allocated and are not in ``used``."""
     # The difference can be negative: ``usable`` omits addresses ending in .0, but ``used`` may list them.
     return max(0, space.usable(start, end) - count(used, start, end))
 
 
-def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
+def is_running_low(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
     """Return whether to request a block before it is needed.
 
     A block is needed if this host owns no indices for automatic allocation, or if less than LOW_WATER of them
@@ -307,8 +307,8 @@ def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now:
     use = usage.of(space.network)
     parts = [space.auto_part(block.start, block.end) for block in book.owned(space.network, me)]
     usable = sum(space.usable(*part) for part in parts)
-    cooling = sorted(i for i in use.released if i not in use.holders and use.cooling(i, now))
-    reserved = [i for i in space.reserved if i in use.holders or use.cooling(i, now)]
+    cooling = sorted(i for i in use.released if i not in use.holders and use.is_cooling_down(i, now))
+    reserved = [i for i in space.reserved if i in use.holders or use.is_cooling_down(i, now)]
     taken = sum(count(use.used, *part) + count(cooling, *part) for part in parts)
     free = usable - taken + sum(start <= i < end for i in reserved for start, end in parts)
     return free < usable * LOW_WATER or not usable
@@ -320,7 +320,7 @@ def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockV
     The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
     (state/addresses/singles.py).
     """
-    used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
+    used, nobody = usage.of(space.network).used, (pseudo_network_id(space.network), SERVICES)
     runs: list[tuple[HostId | None, int, int]] = []
     for owner, block in book.blocks(space.network):
         start, end = space.part(block.start, block.end)
@@ -330,8 +330,10 @@ def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockV
             runs.append((owner, start, end))
     return [
         BlockView(
-            space.block_text(start, size), owner, _free(space, used, start, start + size) if owner else 0
+            space.block_text(start, size),
+            owner,
+            _count_free(space, used, start, start + size) if owner else 0,
         )
         for owner, first, last in runs
-        for start, size in aligned(first, last)
+        for start, size in aligned_blocks(first, last)
     ]

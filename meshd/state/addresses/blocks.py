@@ -15,8 +15,8 @@ from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import Block, GrantBook, grant_item
 from meshd.state.addresses.layout import IndexSpace
-from meshd.state.addresses.spans import gaps, highest_aligned, power_below
-from meshd.state.addresses.successors import chosen
+from meshd.state.addresses.spans import floor_power_of_two, gaps, highest_aligned
+from meshd.state.addresses.successors import choose_successors
 
 DEAL_SHARE = 0.5  # the share of a new network's addresses that its creator grants to the other live hosts
 BLOCK_MAX_FIRST = 64  # the most indices in the first block that a host requests; see ``block_size``
@@ -27,11 +27,11 @@ def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Seque
 
     Up to two other live hosts are named as successors.
     """
-    successors = chosen(network_id, {*live_hosts} - {creator})
+    successors = choose_successors(network_id, {*live_hosts} - {creator})
     return grant_item(Grant(network_id, 0, size, creator, creator, NO_PARENT, successors))
 
 
-def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
+def distribute_initial_blocks(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
     """Distribute a share (DEAL_SHARE) of a new network's addresses among the other live hosts.
 
     Then no host's first attach has to wait for a block, and less space is unavailable if the creator fails.
@@ -46,7 +46,7 @@ def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list
     others = [host for host in dict.fromkeys(hosts) if host != grant.owner]
     low, high = space.auto
     share = int((high - low) * DEAL_SHARE)
-    chunk = power_below(share // len(others)) if others else 0
+    chunk = floor_power_of_two(share // len(others)) if others else 0
     if not chunk:
         return []
     starts = [at for at in range(high - chunk, high - share - 1, -chunk) if space.usable(at, at + chunk)]
@@ -63,9 +63,9 @@ def block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int
     host has received. Grants of a single address do not count.
     """
     pool = space.auto[1] - space.auto[0]
-    first = max(1, min(BLOCK_MAX_FIRST, power_below(pool // (BLOCK_SHARE * max(1, live)))))
+    first = max(1, min(BLOCK_MAX_FIRST, floor_power_of_two(pool // (BLOCK_SHARE * max(1, live)))))
     given = sum(grant.parent != NO_PARENT and grant.size > 1 for _, grant in book.held_by(space.network, to))
-    return min(first << min(given, 64), power_below(pool))
+    return min(first << min(given, 64), floor_power_of_two(pool))
 
 
 def transfer(
@@ -98,8 +98,8 @@ def transfer(
     changed in either case.
     """
     if exact is not None:
-        return [_exactly(book, space, me, to, exact, exact + max(1, size), busy, alive)]
-    for grant in _repeatable(book, space, me, to):
+        return [_grant_exact_range(book, space, me, to, exact, exact + max(1, size), busy, alive)]
+    for grant in _resendable_grants(book, space, me, to):
         start, end = grant.start, grant.start + grant.size
         usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
         if usable and not any(start <= index < end for index in busy):
@@ -130,13 +130,13 @@ def transfer(
     choices = [
         (Block(*cut, leaf.grant, leaf.depth), end - start)
         for leaf, start, end in free
-        if (cut := _cut(space, start, end, most)) is not None
+        if (cut := _choose_block(space, start, end, most)) is not None
     ]
-    best, _ = max(choices, key=lambda choice: _merit(*choice))
+    best, _ = max(choices, key=lambda choice: _block_score(*choice))
     return [grant_item(Grant(space.network, best.start, best.size, to, me, best.grant))]
 
 
-def _merit(block: Block, gap: int) -> tuple[int, int, int, int]:
+def _block_score(block: Block, gap: int) -> tuple[int, int, int, int]:
     """Rate a candidate block to grant, which lies in a run of ``gap`` free indices. Higher is better.
 
     The criteria, most important first: (1) A large block. (2) Few earlier transfers, so that the recipient
@@ -146,7 +146,7 @@ def _merit(block: Block, gap: int) -> tuple[int, int, int, int]:
     return block.size, -block.depth, -gap, block.start
 
 
-def _cut(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:
+def _choose_block(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:
     """Choose a block of at most ``most`` indices in a free range, avoiding one with no usable address."""
     cut = highest_aligned(start, end, most)
     if cut is not None and not space.usable(cut[0], cut[0] + cut[1]):
@@ -154,7 +154,7 @@ def _cut(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] 
     return cut
 
 
-def _exactly(
+def _grant_exact_range(
     book: GrantBook,
     space: IndexSpace,
     me: HostId,
@@ -170,7 +170,7 @@ def _exactly(
     owner instead, and ``to`` must ask that host for it.
     """
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
-    for grant in _repeatable(book, space, me, to):
+    for grant in _resendable_grants(book, space, me, to):
         if (grant.start, grant.start + grant.size) == (start, end):
             return grant_item(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
@@ -196,7 +196,7 @@ def _exactly(
     return grant_item(Grant(space.network, start, end - start, to, me, leaf.grant))
 
 
-def _repeatable(book: GrantBook, space: IndexSpace, me: HostId, to: HostId) -> Iterator[Grant]:
+def _resendable_grants(book: GrantBook, space: IndexSpace, me: HostId, to: HostId) -> Iterator[Grant]:
     """Yield this host's earlier grants to the host ``to`` whose blocks that host still owns in full."""
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):

@@ -19,13 +19,13 @@ from meshd.state.addresses.grants import GrantBook, GrantId
 from meshd.swim.members import Member
 
 
-def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
+def exempt_hosts(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
     """Return the hosts that need not confirm grants.
 
     If all members run a version that needs no confirmations, all hosts are returned. Otherwise only the hosts
     in ``gone``, which have left the cluster permanently, are returned.
     """
-    if capabilities.lacking("grants", members, gone):
+    if capabilities.members_lacking("grants", members, gone):
         return {*gone}
     return {*gone, *(member.id for member in members)}
 
@@ -45,24 +45,24 @@ class Unconfirmed(Unavailable):
         self.grants = frozenset(grants)
 
 
-class Confirming:
+class ConfirmationTracker:
     """Tracks this host's unconfirmed grants, and which hosts have confirmed each grant so far."""
 
     def __init__(self, me: HostId, book: GrantBook) -> None:
         self._me = me
         self._book = book
-        self._heard: dict[GrantId, set[HostId]] = {}
-        self._asked: dict[tuple[GrantId, HostId], float] = {}
+        self._confirmed_by: dict[GrantId, set[HostId]] = {}
+        self._asked_at: dict[tuple[GrantId, HostId], float] = {}
 
     def __len__(self) -> int:
-        return len(self._heard)
+        return len(self._confirmed_by)
 
     def watch(self, key: GrantId) -> None:
         """Start collecting confirmations of a grant, if it is unconfirmed and this host is its recipient."""
         grant = self._book.grant(key)
         mine = grant is not None and grant.owner == self._me and grant.parent != NO_PARENT
         if mine and key not in self._book.confirmed:
-            self._heard.setdefault(key, set())
+            self._confirmed_by.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
         """Start collecting confirmations of an unconfirmed grant, even if this host is not its recipient.
@@ -70,26 +70,28 @@ class Confirming:
         This serves grants that separate an index's IPv4 and IPv6 addresses (singles.py), and go to no host.
         """
         if self._book.grant(key) is not None and not self._book.valid(key):
-            self._heard.setdefault(key, set())
+            self._confirmed_by.setdefault(key, set())
 
     def heard(self, confirmer: HostId, keys: Iterable[GrantId]) -> None:
         """Record that a confirmer has these grants on disk and knows of no conflicting ones."""
         for key in keys:
-            if key in self._heard:
-                self._heard[key].add(confirmer)
+            if key in self._confirmed_by:
+                self._confirmed_by[key].add(confirmer)
 
     def missing(self, key: GrantId, excused: Collection[HostId]) -> set[HostId]:
         """Return the hosts that have yet to confirm a grant, except those in ``excused``."""
-        return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*excused, self._me}
+        return {*self._book.confirmers(key)} - self._confirmed_by.get(key, set()) - {*excused, self._me}
 
     def take_confirmed(self, excused: Collection[HostId]) -> list[GrantId]:
         """Mark the grants that all their confirmers have acknowledged as confirmed, and return them."""
-        done = [key for key in self._heard if self._book.held(key) and not self.missing(key, excused)]
+        done = [key for key in self._confirmed_by if self._book.held(key) and not self.missing(key, excused)]
         for key in done:
-            del self._heard[key]
+            del self._confirmed_by[key]
             self._book.confirm(key)
         if done:
-            self._asked = {asked: at for asked, at in self._asked.items() if asked[0] in self._heard}
+            self._asked_at = {
+                asked: at for asked, at in self._asked_at.items() if asked[0] in self._confirmed_by
+            }
         return done
 
     def due(
@@ -101,13 +103,16 @@ class Confirming:
         HOLD_RETRY_S.
         """
         found: dict[HostId, list[GrantId]] = {}
-        for key in self._heard:
+        for key in self._confirmed_by:
             if not self._book.held(key):
                 continue  # an earlier grant of this block has not arrived, so the confirmers are unknown
             for confirmer in self.missing(key, excused):
-                if confirmer in alive and now - self._asked.get((key, confirmer), -math.inf) >= HOLD_RETRY_S:
+                if (
+                    confirmer in alive
+                    and now - self._asked_at.get((key, confirmer), -math.inf) >= HOLD_RETRY_S
+                ):
                     keys = found.setdefault(confirmer, [])
                     if len(keys) < HOLD_IDS_MAX:
                         keys.append(key)
-                        self._asked[key, confirmer] = now
+                        self._asked_at[key, confirmer] = now
         return found

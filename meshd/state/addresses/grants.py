@@ -94,7 +94,7 @@ class _AddressSpace:
         self.by_owner: dict[HostId, list[GrantId]] = {}
         # Maps each grant to the hosts that have owned its block so far, starting with the network's creator.
         self.chain: dict[GrantId, tuple[HostId, ...]] = {}
-        self.namings: list[GrantId] = []  # grants that appoint successors, in order
+        self.appointments: list[GrantId] = []  # grants that appoint successors, in order
         self.successors: tuple[HostId, ...] = ()  # the hosts appointed to inherit a forgotten host's blocks
         self.contradicted = False
         self.owned: dict[HostId, list[Block]] = {}  # cached results of GrantBook.owned
@@ -115,7 +115,7 @@ class _AddressSpace:
 
         if root:
             self.roots[key] = self.roots.get(grant.parent, -1) + 1
-        self.chain[key] = (grant.owner,) if root else _lengthened(self.chain[grant.parent], grant.owner)
+        self.chain[key] = (grant.owner,) if root else _with_owner(self.chain[grant.parent], grant.owner)
         self.by_owner.setdefault(grant.owner, []).append(key)
         self.spans.change(grant.start, grant.start + grant.size, cut)
         if root or self.contradicted:
@@ -138,14 +138,14 @@ class _AddressSpace:
         if grant.owner in self.owned:
             bisect.insort(self.owned[grant.owner], moved, key=lambda block: block.start)
 
-    def bar(self, grant: Grant) -> None:
+    def quarantine(self, grant: Grant) -> None:
         """Quarantine all of a grant's indices, so that no host allocates them."""
         self.contradicted = True
         self.spans.change(grant.start, grant.start + grant.size, lambda _: QUARANTINE)
         self.owned.clear()
 
 
-def _lengthened(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
+def _with_owner(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
     """Return a block's list of owners with ``owner`` appended or, if already listed, cut after ``owner``."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
@@ -159,8 +159,8 @@ class GrantBook:
         # The valid grants whose ancestors are all known. A grant that is neither here nor in ``invalid`` is
         # waiting for its parent grant to arrive.
         self._held: set[GrantId] = set()
-        self._grounds: dict[NetworkId, _AddressSpace] = {}
-        self._nothing = _AddressSpace()  # stands in for a network without grants; never modified
+        self._spaces: dict[NetworkId, _AddressSpace] = {}
+        self._empty_space = _AddressSpace()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
         """Grants that are stored but have no effect, each with the reason."""
         self.confirmed: set[GrantId] = set()
@@ -188,7 +188,7 @@ class GrantBook:
             return False
         self._grants[item.id] = grant
         self._children.setdefault(grant.parent, []).append(item.id)
-        self._settle(item.id)
+        self._apply_with_descendants(item.id)
         return True
 
     def remove(self, key: GrantId) -> None:
@@ -197,19 +197,19 @@ class GrantBook:
         Grants that passed on parts of the removed grant's block no longer have any effect.
         """
         grants, self._grants = self._grants, {}
-        for decided in (self._children, self._held, self._grounds, self.invalid):
+        for decided in (self._children, self._held, self._spaces, self.invalid):
             decided.clear()
         for other, grant in grants.items():
             if other != key:
                 self.add(grant_item(grant))
 
-    def _settle(self, first: GrantId) -> None:
+    def _apply_with_descendants(self, first: GrantId) -> None:
         """Validate and apply a grant, and then any of its descendants that were waiting for it."""
         undecided = [first]
         while undecided:
             key = undecided.pop()
             grant = self._grants[key]
-            why = self._fault(grant)
+            why = self._why_invalid(grant)
             if why is None:
                 continue
             if why:
@@ -220,17 +220,19 @@ class GrantBook:
             undecided.extend(self._children.get(key, ()))
 
     def _hold(self, key: GrantId, grant: Grant) -> None:
-        ground = self._grounds.setdefault(grant.network, _AddressSpace())
+        ground = self._spaces.setdefault(grant.network, _AddressSpace())
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
         rivals = [other for other in others if added_subnets.overlap(grant, other)]
         ground.hold(key, grant)
         if grant.successors:
-            ground.namings = sorted((*ground.namings, key), key=lambda naming: (self._depth(naming), naming))
+            ground.appointments = sorted(
+                (*ground.appointments, key), key=lambda naming: (self._depth(naming), naming)
+            )
             ground.successors = tuple(
-                successor for naming in ground.namings for successor in self._grants[naming].successors
+                successor for naming in ground.appointments for successor in self._grants[naming].successors
             )
         for each in (grant, *rivals) if rivals else ():
-            ground.bar(each)
+            ground.quarantine(each)
 
     def _depth(self, key: GrantId) -> int:
         depth = 0
@@ -238,7 +240,7 @@ class GrantBook:
             depth += 1
         return depth
 
-    def _fault(self, grant: Grant) -> str | None:
+    def _why_invalid(self, grant: Grant) -> str | None:
         """Return why a grant is invalid, "" if it is valid, or None if that cannot be decided yet."""
         if grant.parent == NO_PARENT:
             sound = grant.donor == grant.owner and grant.start == 0 and not grant.opens
@@ -252,7 +254,7 @@ class GrantBook:
             return "its parent belongs to another network"
         if grant.opens:
             of_root = bool(parent.opens) or parent.parent == NO_PARENT
-            return added_subnets.fault(grant, parent, of_root=of_root)
+            return added_subnets.why_invalid(grant, parent, of_root=of_root)
         if grant.donor != parent.owner:
             return "its donor does not own the parent"
         inside = parent.start <= grant.start and grant.start + grant.size <= parent.start + parent.size
@@ -264,18 +266,18 @@ class GrantBook:
 
     def held_by(self, network: NetworkId, host: HostId) -> list[tuple[GrantId, Grant]]:
         """Return the effective grants that ``host`` received, even if it has passed their blocks on."""
-        return [(key, self._grants[key]) for key in self._ground(network).by_owner.get(host, ())]
+        return [(key, self._grants[key]) for key in self._space_of(network).by_owner.get(host, ())]
 
     def held(self, key: GrantId) -> bool:
         """Return whether a grant is in force: it is valid, and all grants that it derives from are known."""
         return key in self._held
 
-    def sound(self, key: GrantId) -> bool:
+    def is_uncontested(self, key: GrantId) -> bool:
         """Return whether a grant and its ancestors are valid, and none of its indices was granted twice."""
         if not self.held(key):
             return False
         grant = self._grants[key]
-        spans = self._grounds[grant.network].spans
+        spans = self._spaces[grant.network].spans
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
@@ -283,7 +285,7 @@ class GrantBook:
 
         Returns () if the grant is invalid, or if a grant that it derives from has not arrived.
         """
-        return self._grounds[self._grants[key].network].chain[key] if self.held(key) else ()
+        return self._spaces[self._grants[key].network].chain[key] if self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
         """Return the hosts that must have a grant on disk before its owner may use it.
@@ -294,20 +296,20 @@ class GrantBook:
         grant = self._grants.get(key)
         if grant is None or grant.parent == NO_PARENT or not self.held(key):
             return frozenset()
-        ground = self._grounds[grant.network]
+        ground = self._spaces[grant.network]
         return frozenset({*ground.successors, *ground.chain[grant.parent]} - {grant.donor, grant.owner})
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
         """Return a network's successors: those named in its first grant, then those appointed later."""
-        return self._ground(network).successors
+        return self._space_of(network).successors
 
-    def namings(self, network: NetworkId) -> list[GrantId]:
+    def appointments(self, network: NetworkId) -> list[GrantId]:
         """Return the grants that appoint successors, in order."""
-        return list(self._ground(network).namings)
+        return list(self._space_of(network).appointments)
 
-    def sound_ones(self, network: NetworkId) -> list[GrantId]:
+    def uncontested_grants(self, network: NetworkId) -> list[GrantId]:
         """Return a network's grants that are in force and contain no index that was granted twice."""
-        return [key for key in self._ground(network).chain if self.sound(key)]
+        return [key for key in self._space_of(network).chain if self.is_uncontested(key)]
 
     def confirm(self, key: GrantId) -> None:
         """Record that all confirmers have stored a grant to this host, so that its block may be used."""
@@ -331,12 +333,12 @@ class GrantBook:
         roots = self._roots(network)
         return roots[-1] if roots else None
 
-    def _ground(self, network: NetworkId) -> _AddressSpace:
-        return self._grounds.get(network, self._nothing)
+    def _space_of(self, network: NetworkId) -> _AddressSpace:
+        return self._spaces.get(network, self._empty_space)
 
     def _roots(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
         """Return the network's first grant, followed by the grants that added subnets, oldest first."""
-        roots = self._ground(network).roots
+        roots = self._space_of(network).roots
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
 
     def blocks(self, network: NetworkId) -> Iterator[tuple[HostId | None, Block]]:
@@ -344,7 +346,7 @@ class GrantBook:
 
         A block that was granted twice (quarantined) has the owner None, the grant b"" and the depth 0.
         """
-        ground = self._ground(network)
+        ground = self._space_of(network)
         for start, end, key in ground.spans.within(0, SPACE_END):
             if key == QUARANTINE:
                 yield None, Block(start, end - start, key, 0)
@@ -353,7 +355,7 @@ class GrantBook:
 
     def owned(self, network: NetworkId, host: HostId) -> list[Block]:
         """Return a host's blocks in ascending order, including those whose grant is not confirmed yet."""
-        ground = self._grounds.get(network)
+        ground = self._spaces.get(network)
         if ground is None:
             return []
         if host not in ground.owned:
@@ -369,7 +371,7 @@ class GrantBook:
 
     def block_of(self, network: NetworkId, index: int) -> tuple[HostId, Block] | None:
         """Return an index's owner and a Block of just that index, or None if it has no owner."""
-        ground = self._ground(network)
+        ground = self._space_of(network)
         key = ground.spans.at(index)
         if key in (NO_PARENT, QUARANTINE):
             return None
@@ -382,14 +384,14 @@ class GrantBook:
 
     def quarantined(self, network: NetworkId) -> list[Quarantine]:
         """Return every pair of conflicting grants. This is cheap if there are none."""
-        ground = self._ground(network)
+        ground = self._space_of(network)
         if not ground.contradicted:
             return []
         families: dict[GrantId, list[GrantId]] = {}
         for key in ground.chain:
             root = key in ground.roots
             families.setdefault(NO_PARENT if root else self._grants[key].parent, []).append(key)
-        found = [pair for keys in families.values() for pair in self._contradictions(keys)]
+        found = [pair for keys in families.values() for pair in self._overlapping_grants(keys)]
         shown = {pair.grants for pair in found}
         opening = sorted(key for key in ground.roots if self._grants[key].opens)
         for first, second in itertools.combinations(opening, 2):
@@ -399,7 +401,7 @@ class GrantBook:
                 found.append(pair)
         return found
 
-    def _contradictions(self, siblings: list[GrantId]) -> Iterator[Quarantine]:
+    def _overlapping_grants(self, siblings: list[GrantId]) -> Iterator[Quarantine]:
         ordered = sorted((self._grants[key].start, key) for key in siblings)
         for at, (start, key) in enumerate(ordered):
             end = start + self._grants[key].size

@@ -198,9 +198,9 @@ class Layout(msgspec.Struct, frozen=True):
         subnets = tuple(PlacedSubnet(_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
-        kept, spaces = _kept(network), _spaces(network, subnets)
+        kept, spaces = _reserved_addresses(network), _spaces(network, subnets)
         if RANGE_FIRST in network.options:
-            turned = _turned(network, spaces)
+            turned = _aligned_to_v4_range(network, spaces)
             subnets = tuple(turned.get(subnet, subnet) for subnet in subnets)
             spaces = [tuple(turned.get(subnet, subnet) for subnet in of) for of in spaces]
         parts = [_space(network_id, network, subnets, kept, of) for of in spaces]
@@ -256,7 +256,7 @@ class Layout(msgspec.Struct, frozen=True):
             return BROADCAST
         return self.kept.get(address)
 
-    def wanted(self, ips: Sequence[str | bytes]) -> tuple[bytes, ...]:
+    def parse_requested(self, ips: Sequence[str | bytes]) -> tuple[bytes, ...]:
         """Parse an endpoint's requested addresses, and return them packed, IPv4 first.
 
         Raises BadRequest if one is outside all subnets, or if two are of the same family.
@@ -272,7 +272,7 @@ class Layout(msgspec.Struct, frozen=True):
             )
         return tuple(address.packed for address in found)
 
-    def together(self, ips: Sequence[bytes]) -> int | None:
+    def shared_index(self, ips: Sequence[bytes]) -> int | None:
         """Return the index that all of ``ips`` share, or None if there is none."""
         indices = {self.index_of(ip) for ip in ips}
         return indices.pop() if len(indices) == 1 else None
@@ -307,7 +307,7 @@ def parse_address(ip: str | bytes, what: str = "") -> Ip:
     return address
 
 
-def room(prefix: Prefix, *, alone: bool) -> int:
+def index_count(prefix: Prefix, *, alone: bool) -> int:
     """Return how many indices a subnet provides.
 
     An IPv6 subnet that is ``alone``, not paired with an IPv4 subnet, has at most 2**V6_INDEX_BITS indices.
@@ -366,7 +366,9 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
     return found
 
 
-def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dict[PlacedSubnet, PlacedSubnet]:
+def _aligned_to_v4_range(
+    network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]
+) -> dict[PlacedSubnet, PlacedSubnet]:
     """Map IPv6 subnets to renumbered copies, whose ``--ip-range`` starts at the IPv4 range's first index."""
     four = [text for text in network.ip_range if ":" not in text]
     turned: dict[PlacedSubnet, PlacedSubnet] = {}
@@ -375,7 +377,7 @@ def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dic
         for of in spaces:
             index = of[-1].index(inner.network_address) if inner.version == 6 else None
             if index is not None and of[-1] not in turned:
-                first = _auto(four, of)[0]
+                first = _auto_range(four, of)[0]
                 turn = (index - first) % of[-1].prefix.num_addresses
                 turned[of[-1]] = msgspec.structs.replace(of[-1], turn=turn)
     return turned
@@ -387,7 +389,7 @@ def _within(subnet: PlacedSubnet, other: PlacedSubnet) -> bool:
 
 
 def _size(of: Sequence[PlacedSubnet]) -> int:
-    return room(of[0].prefix, alone=len(of) == 1)
+    return index_count(of[0].prefix, alone=len(of) == 1)
 
 
 def _space(
@@ -409,11 +411,11 @@ def _space(
     reserved = tuple(sorted(why))
     reasons = tuple(why[index] for index in reserved)
     return IndexSpace(
-        network_id, network.name, of, start, size, reserved, reasons, _auto(network.ip_range, of)
+        network_id, network.name, of, start, size, reserved, reasons, _auto_range(network.ip_range, of)
     )
 
 
-def _kept(network: Network) -> dict[Ip, str]:
+def _reserved_addresses(network: Network) -> dict[Ip, str]:
     told = [(subnet.gateway, "the gateway") for subnet in network.subnets]
     told += [(ip, EXCLUDED) for ip in network.exclude]
     told += [
@@ -426,7 +428,7 @@ def _kept(network: Network) -> dict[Ip, str]:
     return kept
 
 
-def _auto(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
+def _auto_range(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
     """Return the range [start, end) of indices that lie in both the IPv4 and the IPv6 ``--ip-range``."""
     start = of[0].start
     low, high = start, start + _size(of)

@@ -21,13 +21,13 @@ from meshd.state.addresses.layout import IndexSpace, Layout, parse_address
 
 PLACE_BITS = 62
 BEYOND = 1 << PLACE_BITS
-"""An upper bound on all indices. ``number`` gives addresses that have no index a value from BEYOND up."""
+"""An upper bound on all indices. ``index_or_hash`` gives other addresses a value from BEYOND up."""
 
 SERVICES: HostId = b"meshd services".ljust(ID_BYTES, b"\0")
 """A pseudo host id that owns the indices of services, so no host allocates them (services/records.py)."""
 
 
-class Allotted(msgspec.Struct, frozen=True):
+class Allocation(msgspec.Struct, frozen=True):
     """The addresses allocated to an endpoint, in the same form as in model.Endpoint."""
 
     index: int
@@ -39,15 +39,15 @@ class Allotted(msgspec.Struct, frozen=True):
 class SingleSpace(IndexSpace, frozen=True):
     """An IndexSpace of size 1, for an address that is allocated without its pair in the other IP family."""
 
-    told: str  # the address as it is displayed
+    address_text: str  # the address as it is displayed
 
     def text(self, index: int) -> str:
         """Return the address for display."""
-        return self.told
+        return self.address_text
 
 
 @functools.lru_cache(4096)
-def singles_of(network: NetworkId) -> NetworkId:
+def pseudo_network_id(network: NetworkId) -> NetworkId:
     """Return the pseudo network id under which a network's unpaired addresses are granted.
 
     The same id also serves as a pseudo host. An index is granted to that host when its IPv4 and IPv6
@@ -56,7 +56,7 @@ def singles_of(network: NetworkId) -> NetworkId:
     return hashlib.blake2b(network, digest_size=ID_BYTES, person=b"meshd singles").digest()
 
 
-def place_of(ip: bytes) -> int:
+def grant_index_of(ip: bytes) -> int:
     """Return the number that stands for ``ip`` in grants when it is allocated singly, not by its index.
 
     It is a hash, because a /64 has more addresses than there are indices. If two addresses collide, only one
@@ -68,33 +68,36 @@ def place_of(ip: bytes) -> int:
 def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpace:
     """Return a one-element IndexSpace for an address that is allocated singly, not by its index.
 
-    ``place`` is the address's number from ``place_of``, and ``told`` is its text for messages.
+    ``place`` is the address's number from ``grant_index_of``, and ``told`` is its text for messages.
     """
-    return SingleSpace(singles_of(network), name, (), place, 1, (), (), (place, place + 1), told)
+    return SingleSpace(pseudo_network_id(network), name, (), place, 1, (), (), (place, place + 1), told)
 
 
-def number(layout: Layout, ip: str | bytes) -> int:
+def index_or_hash(layout: Layout, ip: str | bytes) -> int:
     """Return an address's index. An address without one gets a hash that is above all indices (BEYOND).
 
     Raises BadRequest if the address is outside the network's subnets.
     """
     index = layout.index_of(ip)
-    return BEYOND | place_of(parse_address(ip).packed) if index is None else index
+    return BEYOND | grant_index_of(parse_address(ip).packed) if index is None else index
 
 
-def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
+def occupied_indices(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
     """Return the (network id, index) pairs that an endpoint occupies.
 
-    An address that was allocated singly also occupies a number in the pseudo network ``singles_of``.
+    An address that was allocated singly also occupies a number in the pseudo network ``pseudo_network_id``.
     """
     network = endpoint.network
     if not endpoint.apart:
         return ((network, endpoint.index),)
-    singles = singles_of(network)
-    return (*((network, each) for each in endpoint.apart), *((singles, place_of(ip)) for ip in endpoint.ips))
+    singles = pseudo_network_id(network)
+    return (
+        *((network, each) for each in endpoint.apart),
+        *((singles, grant_index_of(ip)) for ip in endpoint.ips),
+    )
 
 
-def known_by(endpoint: Endpoint | Allotted) -> int:
+def reuse_index(endpoint: Endpoint | Allocation) -> int:
     """Return the number by which a detached endpoint is found when a new one requests the same addresses.
 
     This is the endpoint's index. If its IPv4 and IPv6 addresses were allocated separately, another endpoint
@@ -103,18 +106,18 @@ def known_by(endpoint: Endpoint | Allotted) -> int:
     if not endpoint.apart:
         return endpoint.index
     others = (ip for ip, each in zip(endpoint.ips, endpoint.apart, strict=True) if each != endpoint.index)
-    return BEYOND | place_of(next(others, endpoint.ips[0]))
+    return BEYOND | grant_index_of(next(others, endpoint.ips[0]))
 
 
-def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
+def tombstone_index(network: NetworkId, known: int) -> tuple[NetworkId, int]:
     """Return the (network id, index) under which Usage tracks a deleted endpoint's address.
 
     ``known`` is the number in the endpoint's tombstone: an index, or an address hash from BEYOND up.
     """
-    return (network, known) if known < BEYOND else (singles_of(network), known - BEYOND)
+    return (network, known) if known < BEYOND else (pseudo_network_id(network), known - BEYOND)
 
 
-def root(book: GrantBook, network: NetworkId) -> Item | None:
+def root_grant(book: GrantBook, network: NetworkId) -> Item | None:
     """Create the grant that makes a network's creator the first owner of all singly allocated addresses.
 
     It is derived from the network's first grant, so all hosts compute the same one. Returns None if the first
@@ -124,21 +127,24 @@ def root(book: GrantBook, network: NetworkId) -> Item | None:
     if first is None:
         return None
     creator = first.owner
-    return grant_item(Grant(singles_of(network), 0, BEYOND, creator, creator, NO_PARENT, first.successors))
+    return grant_item(
+        Grant(pseudo_network_id(network), 0, BEYOND, creator, creator, NO_PARENT, first.successors)
+    )
 
 
 def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
     """Return the grant that made an index's IPv4 and IPv6 addresses separately allocatable, or None."""
     found = book.block_of(network, index)
-    return found[1].grant if found is not None and found[0] == singles_of(network) else None
+    return found[1].grant if found is not None and found[0] == pseudo_network_id(network) else None
 
 
 def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
     """Create the grant after which the IPv4 and IPv6 addresses of an index are allocated separately.
 
-    It transfers the index from its owner ``me`` to a pseudo host (``singles_of``), which never allocates it.
+    It transfers the index from its owner ``me`` to a pseudo host (``pseudo_network_id``), which never
+    allocates it.
     """
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only the owner of an index can split it")
-    return grant_item(Grant(network, index, 1, singles_of(network), me, leaf.grant))
+    return grant_item(Grant(network, index, 1, pseudo_network_id(network), me, leaf.grant))

@@ -51,7 +51,7 @@ class SpanMap:
             at += 1
 
 
-def power_below(number: int) -> int:
+def floor_power_of_two(number: int) -> int:
     """Return the largest power of two that is at most ``number``, or 0 for 0."""
     return 1 << (number.bit_length() - 1) if number > 0 else 0
 
@@ -71,7 +71,7 @@ def highest_aligned(start: int, end: int, most: int) -> tuple[int, int] | None:
 
     Returns (start, size) of the highest such block, or None.
     """
-    size = min(power_below(most), power_below(end - start))
+    size = min(floor_power_of_two(most), floor_power_of_two(end - start))
     while size:
         at = end // size * size - size
         if at >= start:
@@ -80,10 +80,10 @@ def highest_aligned(start: int, end: int, most: int) -> tuple[int, int] | None:
     return None
 
 
-def aligned(start: int, end: int) -> Iterator[tuple[int, int]]:
+def aligned_blocks(start: int, end: int) -> Iterator[tuple[int, int]]:
     """Cut ``[start, end)`` into the fewest aligned power-of-two blocks: (start, size), ascending."""
     while start < end:
-        size = power_below(end - start)
+        size = floor_power_of_two(end - start)
         if start:
             size = min(size, start & -start)
         yield start, size

@@ -6,9 +6,9 @@ grants, so operators on both sides of a partition get the same result. If two ho
 anyway, their grants conflict and the block is quarantined (state/addresses/grants.py).
 
 Successors are appointed when the network is created. If there were fewer than SUCCESSORS, or some have left
-since, the owner of the network's first index appoints more (``naming``). The appointment is a grant of that
-index from the host to itself; no endpoint can have that index. So two concurrent appointments are detected
-like any other conflicting grants.
+since, the owner of the network's first index appoints more (``appointment_grant``). The appointment is a
+grant of that index from the host to itself; no endpoint can have that index. So two concurrent appointments
+are detected like any other conflicting grants.
 
 This module must not depend on endpoints, on failure detection or on how grants are sent.
 """
@@ -22,7 +22,9 @@ from meshd.state.addresses.grants import GrantBook, grant_item
 SUCCESSORS = 2  # how many successors a network should have; Grant.successors holds no more
 
 
-def chosen(network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESSORS) -> tuple[HostId, ...]:
+def choose_successors(
+    network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESSORS
+) -> tuple[HostId, ...]:
     """Choose successors by hash, so that different networks get different hosts.
 
     The method is highest random weight (Thaler and Ravishankar 1998).
@@ -34,7 +36,7 @@ def chosen(network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESS
     return tuple(sorted({*hosts}, key=weight)[:at_most])
 
 
-def naming(
+def appointment_grant(
     book: GrantBook, network: NetworkId, me: HostId, hosts: Collection[HostId], gone: Collection[HostId]
 ) -> Item | None:
     """Create the grant in which ``me`` appoints a network's missing successors from ``hosts``.
@@ -55,11 +57,11 @@ def naming(
     others = {*hosts} - there - {*gone, me}
     if not others:
         return None
-    more = chosen(network, others, SUCCESSORS - len(there))
+    more = choose_successors(network, others, SUCCESSORS - len(there))
     return grant_item(Grant(network, 0, 1, me, me, first.grant, more))
 
 
-def line(book: GrantBook, key: bytes) -> Iterator[HostId]:
+def line_of_succession(book: GrantBook, key: bytes) -> Iterator[HostId]:
     """Yield the hosts that may inherit the block of the grant ``key``, in order of precedence.
 
     The block's earlier owners come first, starting with the most recent, and then the network's successors.
@@ -93,11 +95,13 @@ def transfers(
 
 def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:
     """Return the host that inherits the block of grant ``key``, or None if all candidates are forgotten."""
-    return next((host for host in line(book, key) if host not in forgotten), None)
+    return next((host for host in line_of_succession(book, key) if host not in forgotten), None)
 
 
 def successor_of_leaving(
     book: GrantBook, key: bytes, me: HostId, alive: Collection[HostId], others: Iterable[HostId]
 ) -> HostId | None:
     """Return a live heir for a leaving host's block: an earlier owner, a successor or one of ``others``."""
-    return next((host for host in [*line(book, key), *others] if host != me and host in alive), None)
+    return next(
+        (host for host in [*line_of_succession(book, key), *others] if host != me and host in alive), None
+    )

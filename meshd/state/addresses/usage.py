@@ -9,7 +9,7 @@ from collections import defaultdict
 
 from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, EndpointId, Item, Kind, NetworkId, Released
-from meshd.state.addresses.singles import filed, places
+from meshd.state.addresses.singles import occupied_indices, tombstone_index
 
 # Up to this many newly used indices are inserted into the sorted list one by one. With more, the whole list
 # is sorted again. Among 100,000 indices, an insert takes 10 us and a sort 2 ms.
@@ -68,14 +68,14 @@ class NetworkUse:
         del used[bisect_left(used, index)]
         return True
 
-    def cooling(self, index: int, now: float) -> bool:
+    def is_cooling_down(self, index: int, now: float) -> bool:
         """Whether an index was released less than COOLDOWN_S ago."""
         at = self.released.get(index)
         return at is not None and now - at < COOLDOWN_S
 
     def busy(self, now: float) -> set[int]:
         """Return the indices that are in use or recently released, and so must not be granted to others."""
-        return {*self.holders, *(index for index in self.released if self.cooling(index, now))}
+        return {*self.holders, *(index for index in self.released if self.is_cooling_down(index, now))}
 
 
 Place = tuple[NetworkId, int]
@@ -87,28 +87,28 @@ class Usage:
 
     def __init__(self) -> None:
         self._networks: defaultdict[NetworkId, NetworkUse] = defaultdict(NetworkUse)
-        self._where: dict[EndpointId, tuple[Place, ...]] = {}
-        self._left: dict[EndpointId, Released] = {}  # the tombstones of released endpoints
-        self._nothing = NetworkUse()
+        self._indices: dict[EndpointId, tuple[Place, ...]] = {}
+        self._released: dict[EndpointId, Released] = {}  # the tombstones of released endpoints
+        self._empty = NetworkUse()
 
     def of(self, network: NetworkId) -> NetworkUse:
         """Return one network's usage. The caller must not modify it."""
-        return self._networks.get(network, self._nothing)
+        return self._networks.get(network, self._empty)
 
     def observe(self, item: Item, now: float) -> None:
         """Apply an ENDPOINT or LOCAL_ENDPOINT record that the store has accepted. Ignores other kinds."""
         if item.kind not in _KINDS:
             return
         body = item.body
-        if isinstance(body, Released) and self._left.get(item.id) == body:
+        if isinstance(body, Released) and self._released.get(item.id) == body:
             return  # the tombstone was only rewritten, which must not restart the address's reuse delay
         self._forget_former(item.id)
         if isinstance(body, Endpoint) and not item.dead:
-            self._move(item.id, places(body), now)
+            self._move(item.id, occupied_indices(body), now)
         elif isinstance(body, Released):
             self._move(item.id, (), now)
-            self._left[item.id] = body
-            network, index = filed(body.network, body.index)
+            self._released[item.id] = body
+            network, index = tombstone_index(body.network, body.index)
             use = self._networks[network]
             use.former[index] = (*use.former.get(index, ()), item.id)
             if index not in use.holders:
@@ -120,10 +120,10 @@ class Usage:
         self._move(endpoint, (), now)
 
     def _forget_former(self, endpoint: EndpointId) -> None:
-        gone = self._left.pop(endpoint, None)
+        gone = self._released.pop(endpoint, None)
         if gone is None:
             return
-        network, index = filed(gone.network, gone.index)
+        network, index = tombstone_index(gone.network, gone.index)
         former = self._networks[network].former
         left = tuple(other for other in former[index] if other != endpoint)
         if left:
@@ -137,13 +137,13 @@ class Usage:
         ``observe`` makes the reservation permanent once the record is committed. ``unreserve`` cancels all of
         the endpoint's reservations.
         """
-        has = self._where.get(endpoint, ())
+        has = self._indices.get(endpoint, ())
         if (network, index) not in has:
             self._move(endpoint, (*has, (network, index)), 0.0)
 
-    def hand(self, giver: EndpointId, taker: EndpointId) -> None:
+    def transfer_reservation(self, giver: EndpointId, taker: EndpointId) -> None:
         """Transfer all reserved indices from the endpoint ``giver`` to the endpoint ``taker``."""
-        places = self._where.get(giver, ())
+        places = self._indices.get(giver, ())
         self.unreserve(giver)
         for network, index in places:
             self.reserve(network, index, taker)
@@ -152,23 +152,23 @@ class Usage:
         """Undo ``reserve``. The indices were never announced, so they can be reused at once."""
         self.restore(endpoint, ())
 
-    def places(self, endpoint: EndpointId) -> tuple[Place, ...]:
+    def indices_of(self, endpoint: EndpointId) -> tuple[Place, ...]:
         """Return the indices that an endpoint uses or has reserved."""
-        return self._where.get(endpoint, ())
+        return self._indices.get(endpoint, ())
 
     def restore(self, endpoint: EndpointId, had: tuple[Place, ...]) -> None:
-        """Roll an endpoint's reservations back to ``had``, an earlier result of ``places``."""
-        for network, index in self._where.pop(endpoint, ()):
+        """Roll an endpoint's reservations back to ``had``, an earlier result of ``occupied_indices``."""
+        for network, index in self._indices.pop(endpoint, ()):
             if (network, index) not in had:
                 self._networks[network].drop(index, endpoint)
         if had:
-            self._where[endpoint] = had
+            self._indices[endpoint] = had
 
     def uses(self, endpoint: EndpointId, network: NetworkId) -> bool:
         """Return whether an endpoint uses any index of a network."""
-        return any(place[0] == network for place in self._where.get(endpoint, ()))
+        return any(place[0] == network for place in self._indices.get(endpoint, ()))
 
-    def rest(self, network: NetworkId, index: int, now: float) -> None:
+    def start_cooldown(self, network: NetworkId, index: int, now: float) -> None:
         """Record that an endpoint or a service has just released an index, which delays its reuse."""
         self._networks[network].released[index] = now
 
@@ -184,15 +184,15 @@ class Usage:
             kept[index] = others
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:
-        was = self._where.get(endpoint, ())
+        was = self._indices.get(endpoint, ())
         if was == to:
             return
         for network, index in was:
             if (network, index) not in to and self._networks[network].drop(index, endpoint):
-                self.rest(network, index, now)
+                self.start_cooldown(network, index, now)
         for network, index in to:
             self._networks[network].take(index, endpoint)
         if to:
-            self._where[endpoint] = to
+            self._indices[endpoint] = to
         else:
-            self._where.pop(endpoint, None)
+            self._indices.pop(endpoint, None)

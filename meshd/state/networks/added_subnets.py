@@ -17,7 +17,7 @@ import msgspec
 from meshd.config import SUBNETS_MAX
 from meshd.errors import BadRequest
 from meshd.model import Grant, Network, Subnet
-from meshd.state.addresses.layout import Layout, Prefix, room
+from meshd.state.addresses.layout import Layout, Prefix, index_count
 from meshd.state.networks.subnets import choose_gateways
 
 V4_START = 1 << 40
@@ -34,13 +34,13 @@ address selects one of 2**32 such ranges.
 """
 
 
-def with_opened(network: Network, opened: Iterable[Grant]) -> Network:
+def with_added_subnets(network: Network, opened: Iterable[Grant]) -> Network:
     """Return the network with the subnets that grants have added to it."""
     more = tuple(subnet for grant in opened for subnet in grant.opens)
     return msgspec.structs.replace(network, subnets=network.subnets + more) if more else network
 
 
-def plan_opening(
+def plan_addition(
     network_id: bytes, network: Network, prefixes: Sequence[Prefix], gateways: Sequence[str]
 ) -> tuple[Subnet, ...]:
     """Plan the subnets to add in one step: a single one, or one of each family. Raises BadRequest.
@@ -100,10 +100,10 @@ def _start(first: Prefix) -> int:
 def space_size(opens: Sequence[Subnet]) -> int:
     """Return the number of indices in subnets added together. Raises ValueError for an invalid prefix."""
     first = min((ipaddress.ip_network(subnet.cidr) for subnet in opens), key=lambda prefix: prefix.version)
-    return room(first, alone=all(":" in subnet.cidr for subnet in opens))
+    return index_count(first, alone=all(":" in subnet.cidr for subnet in opens))
 
 
-def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
+def why_invalid(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     """Return why a grant that adds subnets is invalid, or "" if it is valid.
 
     ``parent`` is the grant that it derives from. ``of_root`` is true if ``parent`` is the network's first

@@ -5,7 +5,7 @@ from collections.abc import Hashable, Iterable, Iterator
 from meshd.model import Network, NetworkId
 from meshd.state.indexed import IndexedDict
 from meshd.state.networks.lan import own_lan, parent_of
-from meshd.state.networks.prefixes import Prefixes, UsedPrefix, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix, parse_used_prefix
 
 
 class Claims(IndexedDict[NetworkId, Network]):
@@ -26,7 +26,7 @@ class Claims(IndexedDict[NetworkId, Network]):
         """Yield the networks with this name."""
         return self._networks("name", name)
 
-    def numbered(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
+    def with_vni(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
         """Yield the networks with this VNI."""
         return self._networks("vni", vni)
 
@@ -43,25 +43,25 @@ class Claims(IndexedDict[NetworkId, Network]):
         return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
 
     def _networks(self, *label: Hashable) -> Iterator[tuple[NetworkId, Network]]:
-        return ((id_, self[id_]) for id_ in self._under(label))
+        return ((id_, self[id_]) for id_ in self._keys_for(label))
 
-    def _list(self, key: NetworkId, value: Network) -> None:
-        super()._list(key, value)
-        for prefixes, taken in self._filing(value):
+    def _add_to_index(self, key: NetworkId, value: Network) -> None:
+        super()._add_to_index(key, value)
+        for prefixes, taken in self._prefix_entries(value):
             prefixes.add(taken)
 
-    def _unlist(self, key: NetworkId, value: Network) -> None:
-        super()._unlist(key, value)
-        for prefixes, taken in self._filing(value):
+    def _remove_from_index(self, key: NetworkId, value: Network) -> None:
+        super()._remove_from_index(key, value)
+        for prefixes, taken in self._prefix_entries(value):
             prefixes.remove(taken)
 
-    def _labels(self, value: Network) -> list[Hashable]:
+    def _index_keys(self, value: Network) -> list[Hashable]:
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
-    def _filing(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
+    def _prefix_entries(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
         """Yield (collection, subnet) for each subnet of ``network`` and each collection that must list it."""
         lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
         sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
         for subnet in network.subnets:
-            if taken := prefix_taken(subnet.cidr, f"network {network.name} ({subnet.cidr})"):
+            if taken := parse_used_prefix(subnet.cidr, f"network {network.name} ({subnet.cidr})"):
                 yield from ((prefixes, taken) for prefixes in sets)

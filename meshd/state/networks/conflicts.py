@@ -10,7 +10,7 @@ from typing import NamedTuple
 from meshd.model import Network, NetworkId
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of, vlan_of
-from meshd.state.networks.prefixes import prefix_taken
+from meshd.state.networks.prefixes import parse_used_prefix
 
 
 class NetworkConflict(NamedTuple):
@@ -21,7 +21,7 @@ class NetworkConflict(NamedTuple):
     shared: str  # the resource that both use, such as ``vni 7`` or ``10.1.0.0/25``
 
 
-def rivals(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict]:
+def find_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict]:
     """List conflicting networks, with at most one entry per pair and kind of conflict.
 
     macvlan and ipvlan networks are ignored, because hosts have no routes to them.
@@ -43,13 +43,13 @@ def lan_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict
         if network.driver in LAN_DRIVERS:
             parent = parent_of(network)
             given = anywhere if parent is None else lans.setdefault(parent, [])
-            given.extend((id_, text) for text in _given(id_, network))
+            given.extend((id_, text) for text in _allocated_ranges(id_, network))
     together = [given if vlan_of(parent) else [*anywhere, *given] for parent, given in lans.items()]
     found = [each for given in (anywhere, *together) for each in _same_addresses(given)]
     return list({frozenset(each[:2]): each for each in found}.values())
 
 
-def _given(id_: NetworkId, network: Network) -> Iterator[str]:
+def _allocated_ranges(id_: NetworkId, network: Network) -> Iterator[str]:
     for space in Layout.build(id_, network).spaces:
         start, end = space.auto
         for subnet in space.subnets if start < end else ():
@@ -65,7 +65,7 @@ def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[NetworkConflict
 
 def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[NetworkConflict]:
     """Yield networks with overlapping prefixes. Sorting puts a prefix after any that contains it."""
-    found = [(id_, taken.prefix) for id_, text in prefixes if (taken := prefix_taken(text, ""))]
+    found = [(id_, taken.prefix) for id_, text in prefixes if (taken := parse_used_prefix(text, ""))]
     found.sort(key=lambda one: (one[1].version, int(one[1].network_address), one[1].prefixlen, one[0]))
     told: set[tuple[NetworkId, NetworkId]] = set()
     around = None

@@ -43,7 +43,7 @@ the creating Docker engine gave the network.
 """
 
 
-def filed_under(docker_id: str) -> bytes:
+def record_id(docker_id: str) -> bytes:
     """Return the id of the record for a Docker network."""
     return hashlib.blake2b(docker_id.encode(), digest_size=ID_BYTES).digest()
 
@@ -64,7 +64,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
     flags = {key: _flag(key, options.pop(key, "no")) for key in ("host-access", "broadcast")}
     name = wanted.docker_id[:SHORT_ID].lower()
     if not NAME.fullmatch(name):
-        name = filed_under(wanted.docker_id).hex()[:SHORT_ID]
+        name = record_id(wanted.docker_id).hex()[:SHORT_ID]
     return NetworkRequest(
         name=name,
         driver=driver,
@@ -96,7 +96,7 @@ def _number(key: str, value: str) -> int:
     return int(value)
 
 
-def check_fit(facts: Network, wanted: CreateArguments) -> None:
+def check_matches(facts: Network, wanted: CreateArguments) -> None:
     """Raise Conflict if a meshd network does not match the settings that Docker has for it.
 
     Containers would otherwise get wrong addresses or routes.
@@ -152,14 +152,14 @@ def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = (
         if value != there.get(key):
             raise Conflict(
                 f"network {facts.name} already has subnet {facts.subnets[0].cidr}; its {key} is "
-                f"{_word(there.get(key))}, not {_word(value)}",
+                f"{_value_text(there.get(key))}, not {_value_text(value)}",
                 "for another LAN, run meshctl network create with --parent, then meshctl docker create"
                 if key == "parent"
                 else "choose another --subnet, or use the same options as that network",
             )
 
 
-def _word(value: object) -> str:
+def _value_text(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "unset" if value is None else str(value)

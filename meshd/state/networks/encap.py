@@ -27,7 +27,7 @@ def plan_vni(
     others = taken or {}
 
     def used(vni: int) -> str | None:
-        return next((f"network {network.name}" for _, network in networks.numbered(vni)), others.get(vni))
+        return next((f"network {network.name}" for _, network in networks.with_vni(vni)), others.get(vni))
 
     if wanted is not None:
         if not 1 <= wanted <= config.VNI_MAX:
@@ -45,7 +45,7 @@ def plan_vni(
     raise Unavailable("every vni is in use", "remove networks")
 
 
-def _room(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[int, str]:
+def _mtu_available(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[int, str]:
     """Return how much of a host's underlay MTU is left for a container's packet, and an explanation."""
     if driver != "overlay":
         return facts.underlay_mtu, f"{facts.name}'s underlay has {facts.underlay_mtu} bytes"
@@ -72,7 +72,7 @@ def plan_mtu(
     ignored.
     """
     told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
-    rooms = [_room(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
+    rooms = [_mtu_available(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
     usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted)
     overhead = usual if driver == "overlay" else 0
     room, why = min(
@@ -83,7 +83,9 @@ def plan_mtu(
     needs = f"{'IPv6 (RFC 8200)' if ipv6 else 'IPv4 (RFC 791)'} needs {least}"
     if room < least and (wanted is None or driver == "overlay"):
         lacking = -(-(least - room) // PADDED_TO) * PADDED_TO if encrypted else least - room
-        raise BadRequest(f"mtu {room} is too small: {needs}, but {why}", _widened(driver, lacking, ipv6=ipv6))
+        raise BadRequest(
+            f"mtu {room} is too small: {needs}, but {why}", _raise_mtu_hint(driver, lacking, ipv6=ipv6)
+        )
     mtu = room if wanted is None else wanted
     if driver == "overlay" and mtu > room:
         raise BadRequest(f"mtu {wanted} does not fit: {why}", f"the maximum is {room}; omit --mtu to use it")
@@ -97,7 +99,7 @@ def plan_mtu(
     return mtu
 
 
-def _widened(driver: str, lacking: int, *, ipv6: bool) -> str:
+def _raise_mtu_hint(driver: str, lacking: int, *, ipv6: bool) -> str:
     wider = f"raise the underlay's MTU by {lacking} or more"
     if not ipv6:
         return wider

@@ -19,7 +19,7 @@ PADDED_TO = 16
 """WireGuard pads packets to a multiple of this many bytes, up to the device's MTU."""
 
 
-def spelled(options: Mapping[str, str]) -> dict[str, str]:
+def normalise_option(options: Mapping[str, str]) -> dict[str, str]:
     """Normalise the ``encrypted`` option to "yes" or absent. Invalid values are kept, to be refused later."""
     said = options.get(OPTION)
     if said not in YES:

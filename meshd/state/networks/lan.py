@@ -36,7 +36,7 @@ VLAN = re.compile(r"(?P<base>.+)\.(?P<number>[0-9]{1,4})")
 VLAN_MAX = 4094
 
 
-def article(driver: str) -> str:
+def with_article(driver: str) -> str:
     """Prefix a driver's name with "a" or "an"."""
     return f"an {driver}" if driver[0] in "aeiou" else f"a {driver}"
 
@@ -95,7 +95,7 @@ def plan_options(
         for flag, value in (("parent", parent), ("mode", mode)):
             if value is not None:
                 raise BadRequest(
-                    f"{article(driver)} network has no {flag}",
+                    f"{with_article(driver)} network has no {flag}",
                     f"omit --{flag}, or use -d macvlan or -d ipvlan",
                 )
         return dict(options)
@@ -113,7 +113,7 @@ def plan_options(
         )
     if not subnets:
         raise BadRequest(
-            f"{article(driver)} network needs the LAN's own subnet",
+            f"{with_article(driver)} network needs the LAN's own subnet",
             "pass --subnet, with --gateway for the LAN's router and --ip-range for addresses that nothing "
             "else on the LAN assigns",
         )
@@ -124,7 +124,7 @@ def plan_options(
     return {**options, **told}
 
 
-def asked_options(network: Network) -> dict[str, str]:
+def user_options(network: Network) -> dict[str, str]:
     """Return the options that the user gave, without derived ones. Raises BadRequest for an unknown mode."""
     if network.driver not in LAN_DRIVERS:
         return {key: value for key, value in network.options.items() if key != RANGE_FIRST}

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from meshd.model import Network
 from meshd.state.addresses.layout import parse_address
-from meshd.state.networks.lan import LAN_DRIVERS, MODES, asked_options, mode_of, parent_of
+from meshd.state.networks.lan import LAN_DRIVERS, MODES, mode_of, parent_of, user_options
 from meshd.state.networks.request import NetworkRequest, needs_broadcast
 from meshd.state.networks.subnets import parse_prefix
 
@@ -26,8 +26,8 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
     # Ignore IPv6 subnets that were added after the network was created: their first index is not 0.
     has_v6 = any(":" in subnet.cidr and subnet.start == 0 for subnet in network.subnets)
     pairs: dict[str, tuple[object, object]] = {
-        "subnet": _with([subnet.cidr for subnet in network.subnets], subnets),
-        "gateway": _with([subnet.gateway for subnet in network.subnets], gateways),
+        "subnet": _compared_values([subnet.cidr for subnet in network.subnets], subnets),
+        "gateway": _compared_values([subnet.gateway for subnet in network.subnets], gateways),
         "ip-range": (
             sorted(network.ip_range),
             sorted(str(parse_prefix(text, "ip-range")) for text in request.ip_range),
@@ -39,7 +39,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
         "broadcast": (network.broadcast, request.broadcast or implied),
         "mtu": (network.mtu, request.mtu or network.mtu),
         "vni": (network.vni, request.vni or network.vni),
-        "opt": (_list(asked_options(network)), _list(request.options)),
+        "opt": (_list(user_options(network)), _list(request.options)),
     }
     if network.driver in LAN_DRIVERS:
         pairs["parent"] = parent_of(network), request.parent
@@ -47,13 +47,13 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
     for key, value in request.labels.items():
         pairs[f"label {key}"] = network.labels.get(key), value
     return [
-        f"{key} is {_told(there)}, not {_told(asked)}"
+        f"{key} is {_value_text(there)}, not {_value_text(asked)}"
         for key, (there, asked) in pairs.items()
         if there != asked
     ]
 
 
-def _with(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
+def _compared_values(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
     """Return (actual, requested) values to compare. Both are ``there`` if it has all values in ``asked``."""
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
@@ -62,7 +62,7 @@ def _list(options: Mapping[str, str]) -> list[str]:
     return sorted(f"{key}={value}" for key, value in options.items())
 
 
-def _told(value: object) -> str:
+def _value_text(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, Iterable) and not isinstance(value, str):

@@ -42,7 +42,7 @@ def ula48(secret: bytes) -> ipaddress.IPv6Network:
     return ipaddress.IPv6Network((b"\xfd" + drawn + bytes(10), 48))
 
 
-def in_brief(routes: Sequence[str], pools: Sequence[Prefix], most: int) -> tuple[str, ...]:
+def summarise_routes(routes: Sequence[str], pools: Sequence[Prefix], most: int) -> tuple[str, ...]:
     """Summarise a host's routes in at most ``most`` prefixes.
 
     Routes that overlap ``pools`` are kept in preference, because they affect the choice of new subnets. If

@@ -32,7 +32,7 @@ class Prefixes:
         self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
         # Per IP version, the contiguous ranges of used addresses, sorted.
-        self._stretches: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
+        self._used_ranges: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         # The IP versions whose ranges of used addresses must be recomputed, because a prefix was removed.
         self._removed: set[int] = set()
         for each in taken:
@@ -46,7 +46,7 @@ class Prefixes:
         if len(users) == 1:
             insort(self._first[version], (first, length))
             self._lengths[version][length] += 1
-            _cover(self._stretches[version], first, first + taken.prefix.num_addresses)
+            _merge_range(self._used_ranges[version], first, first + taken.prefix.num_addresses)
 
     def remove(self, taken: UsedPrefix) -> None:
         """Undo ``add``."""
@@ -57,7 +57,7 @@ class Prefixes:
             self._lengths[version] -= Counter([length])
             self._removed.add(version)
 
-    def meeting(self, prefix: Prefix) -> UsedPrefix | None:
+    def overlapping(self, prefix: Prefix) -> UsedPrefix | None:
         """Return a used prefix that overlaps ``prefix``, or None.
 
         That is the largest used prefix that contains ``prefix`` or, if there is none, the first one inside
@@ -80,11 +80,11 @@ class Prefixes:
         version, first = taken.prefix.version, int(taken.prefix.network_address)
         if version in self._removed:
             self._removed.remove(version)
-            self._stretches[version] = []
+            self._used_ranges[version] = []
             for start, length in self._first[version]:
                 size = 1 << (taken.prefix.max_prefixlen - length)
-                _cover(self._stretches[version], start, start + size)
-        stretches = self._stretches[version]
+                _merge_range(self._used_ranges[version], start, start + size)
+        stretches = self._used_ranges[version]
         return stretches[bisect_right(stretches, first, key=lambda stretch: stretch[0]) - 1][1]
 
 
@@ -92,7 +92,7 @@ def _key(prefix: Prefix) -> tuple[int, int, int]:
     return prefix.version, int(prefix.network_address), prefix.prefixlen
 
 
-def _cover(stretches: list[tuple[int, int]], start: int, end: int) -> None:
+def _merge_range(stretches: list[tuple[int, int]], start: int, end: int) -> None:
     """Merge a range into a sorted list of non-adjacent ranges."""
     low = bisect_left(stretches, start, key=lambda stretch: stretch[1])
     high = bisect_right(stretches, end, key=lambda stretch: stretch[0])
@@ -106,16 +106,16 @@ def free_from(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
 
     The next address is the end of the contiguous used range that ``prefix`` overlaps.
     """
-    met = [(some, found) for some in taken if (found := some.meeting(prefix)) is not None]
+    met = [(some, found) for some in taken if (found := some.overlapping(prefix)) is not None]
     return max((some.free_from(found) for some, found in met), default=None)
 
 
-def meeting(prefix: Prefix, taken: Iterable[Prefixes]) -> UsedPrefix | None:
+def find_overlap(prefix: Prefix, taken: Iterable[Prefixes]) -> UsedPrefix | None:
     """Return a prefix from any of these sets that overlaps ``prefix``, or None."""
-    return next(filter(None, (some.meeting(prefix) for some in taken)), None)
+    return next(filter(None, (some.overlapping(prefix) for some in taken)), None)
 
 
-def prefix_taken(text: str, what: str) -> UsedPrefix | None:
+def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
     """Parse a prefix that a peer published. Returns None for a default route or invalid text.
 
     A peer's mistake must not stop this host from creating networks.

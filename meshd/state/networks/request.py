@@ -18,14 +18,14 @@ from meshd.state.networks.lan import (
     LAN_DRIVERS,
     MODES,
     SHIM_MODES,
-    article,
-    asked_options,
     own_lan,
     parent_of,
     plan_options,
+    user_options,
+    with_article,
 )
 from meshd.state.networks.pools import default_v4, default_v6
-from meshd.state.networks.prefixes import Prefixes, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, parse_used_prefix
 from meshd.state.networks.subnets import check_free, lay_out, parse_subnets
 
 LABELS_MAX = 64  # the most labels per network; the same limit applies to options
@@ -120,7 +120,7 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     mode: str | None = None
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "options", encrypted.spelled(self.options))
+        msgspec.structs.force_setattr(self, "options", encrypted.normalise_option(self.options))
         if kubernetes.OPTION in self.options:
             msgspec.structs.force_setattr(self, "host_access", True)
 
@@ -190,7 +190,7 @@ def taken_prefixes(networks: Claims, hosts: Iterable[HostFacts], lan: str | None
 
     If ``lan`` names a parent interface, the subnets of networks on other parent interfaces are left out.
     """
-    routes = (prefix_taken(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
+    routes = (parse_used_prefix(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
     return [*networks.prefixes(lan), Prefixes(filter(None, routes))]
 
 
@@ -209,7 +209,7 @@ def _prefixes(
     on its own host.
     """
     prefixes = parse_subnets(request.subnets)
-    concerned = _concerned(request.driver, request.options, prefixes, creator, hosts)
+    concerned = _relevant_hosts(request.driver, request.options, prefixes, creator, hosts)
     if request.driver in LAN_DRIVERS:
         lan = own_lan(request.driver, request.parent, host_access=request.host_access)
         check_free(prefixes, taken_prefixes(networks, concerned, lan), ONE_LAN)
@@ -223,7 +223,7 @@ def _prefixes(
     return prefixes
 
 
-def _concerned(
+def _relevant_hosts(
     driver: str,
     options: Mapping[str, str],
     prefixes: Sequence[Prefix],
@@ -262,11 +262,11 @@ def check_addable(
             "add only the IPv4 subnet; for IPv6, create another network on an underlay with a larger MTU",
         )
     lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
-    concerned = _concerned(network.driver, network.options, prefixes, me, hosts)
+    concerned = _relevant_hosts(network.driver, network.options, prefixes, me, hosts)
     check_free(prefixes, taken_prefixes(networks, concerned, lan), "choose another")
 
 
-def unreadable(network_id: NetworkId, network: Network) -> str:
+def why_unusable(network_id: NetworkId, network: Network) -> str:
     """Return why this host cannot use a network's record, or "" if it can.
 
     One peer's invalid record must not stop this host from using its other networks. A driver or option from a
@@ -276,7 +276,7 @@ def unreadable(network_id: NetworkId, network: Network) -> str:
         return f"vni {network.vni} is above {config.VNI_MAX}"
     try:
         _check_driver(network.driver)
-        _check_options(asked_options(network), network.driver)
+        _check_options(user_options(network), network.driver)
         Layout.build(network_id, network)
     except BadRequest as error:
         return error.what
@@ -295,7 +295,7 @@ def _check_kubernetes(request: NetworkRequest) -> None:
         return
     if request.driver not in kubernetes.DRIVERS:
         raise BadRequest(
-            f"a Kubernetes pod network must be an overlay, not {article(request.driver)} network",
+            f"a Kubernetes pod network must be an overlay, not {with_article(request.driver)} network",
             "leave out --driver or --kubernetes",
         )
     if request.internal:
@@ -307,13 +307,15 @@ def _check_kubernetes(request: NetworkRequest) -> None:
 
 def _check_flags(request: NetworkRequest) -> None:
     if request.driver != "overlay" and request.vni is not None:
-        raise BadRequest(f"{article(request.driver)} network has no vni", "omit --vni, or use -d overlay")
+        raise BadRequest(
+            f"{with_article(request.driver)} network has no vni", "omit --vni, or use -d overlay"
+        )
     shim = request.driver in LAN_DRIVERS and (request.mode or MODES[request.driver][0]) in SHIM_MODES
     if request.driver != "overlay" and ((request.host_access and not shim) or request.broadcast):
         asked = "host access" if request.host_access and not shim else "broadcast"
         why = WHY_NOT_ASKED[asked][request.driver in LAN_DRIVERS]
         raise BadRequest(
-            f"{asked} does not apply to {article(request.driver)} network: {why}", "omit the option"
+            f"{asked} does not apply to {with_article(request.driver)} network: {why}", "omit the option"
         )
     if request.internal and request.host_access:
         raise BadRequest(
@@ -347,7 +349,7 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
     for key, value in options.items():
         if key not in known:
             raise BadRequest(
-                f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
+                f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {with_article(driver)} network",
                 f"known: {', '.join(known)}; --mtu, --vni, --internal, --parent and --mode are separate "
                 "flags",
                 choices=[*known],

@@ -17,11 +17,11 @@ from meshd.state.addresses.layout import (
     NoRange,
     PlacedSubnet,
     Prefix,
+    index_count,
     parse_address,
-    room,
 )
 from meshd.state.networks import vips
-from meshd.state.networks.prefixes import Prefixes, meeting
+from meshd.state.networks.prefixes import Prefixes, find_overlap
 
 POOL_MAX_BITS = 24  # the most host bits in an IPv4 subnet, so the largest subnet is a /8
 EXCLUDE_MAX = 256  # the most --exclude addresses per network
@@ -92,7 +92,7 @@ def check_free(
 ) -> None:
     """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
     for prefix in prefixes:
-        if (found := meeting(prefix, taken)) is not None:
+        if (found := find_overlap(prefix, taken)) is not None:
             raise Conflict(f"subnet {prefix} overlaps {found.what}", hint)
 
 
@@ -105,7 +105,7 @@ def lay_out(
     exclude: Sequence[str] = (),
 ) -> Network:
     """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
-    placed = _place(prefixes)
+    placed = _assign_start_indices(prefixes)
     excluded = _excluded(prefixes, exclude)
     chosen = choose_gateways(prefixes, gateways, excluded)
     planned = msgspec.structs.replace(
@@ -136,11 +136,11 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
             raise BadRequest(
                 f"virtual address {address} is the gateway address, which every host uses", "name another"
             )
-        if special := _special(address, prefix):
+        if special := _describe_special_address(address, prefix):
             raise BadRequest(f"virtual address {address} is {special}", "name another")
 
 
-def _special(address: Ip, prefix: Prefix) -> str:
+def _describe_special_address(address: Ip, prefix: Prefix) -> str:
     """Describe a subnet's network or broadcast address. Returns "" for any other address."""
     if address == prefix.network_address:
         return f"the network address of subnet {prefix}"
@@ -149,7 +149,7 @@ def _special(address: Ip, prefix: Prefix) -> str:
     return ""
 
 
-def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
+def _assign_start_indices(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     """Choose the first index of each subnet of a new network. Raises BadRequest.
 
     The subnets get consecutive index ranges, each aligned to its size. The n-th IPv6 subnet is paired with
@@ -166,7 +166,7 @@ def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     placed: list[PlacedSubnet] = []
     end = 0
     for number, first in enumerate(four or six):
-        size = room(first, alone=not (four and six))
+        size = index_count(first, alone=not (four and six))
         start = -(-end // size) * size
         end = start + size
         placed.append(PlacedSubnet(first, start))
@@ -217,7 +217,7 @@ def choose_gateways(
                 f"two gateways for subnet {prefix} ({chosen[prefix]}, {address})",
                 "specify one gateway per subnet",
             )
-        if special := _special(address, prefix):
+        if special := _describe_special_address(address, prefix):
             raise BadRequest(f"gateway {address} is {special}", OTHER_GATEWAY)
         if address in excluded:
             raise BadRequest(
@@ -229,7 +229,9 @@ def choose_gateways(
     for prefix in prefixes:
         if prefix not in chosen:
             free = (prefix.network_address + n for n in range(1, min(prefix.num_addresses, EXCLUDE_MAX + 2)))
-            gateway = next((ip for ip in free if ip not in barred and not _special(ip, prefix)), None)
+            gateway = next(
+                (ip for ip in free if ip not in barred and not _describe_special_address(ip, prefix)), None
+            )
             if gateway is None:
                 raise BadRequest(f"no address of subnet {prefix} is left for the gateway", "exclude less")
             chosen[prefix] = gateway

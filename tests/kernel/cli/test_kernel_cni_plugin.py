@@ -164,7 +164,7 @@ def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_i
     with container.call(socket.socket) as there:
         cookie = int.from_bytes(there.getsockopt(socket.SOL_SOCKET, 71, 8), sys.byteorder)
     for call in runtime.calls[1:]:
-        seen = inside.seen(call.link, call.addresses, call.routes)
+        seen = inside.parse_state(call.link, call.addresses, call.routes)
         assert (call.cookie, seen.ifindex, seen.mac.hex(), seen.up) == (
             cookie,
             link["ifindex"],
@@ -201,7 +201,7 @@ def test_a_refusal_is_told_in_the_kernels_words_and_the_add_taken_back(runtime, 
 
 
 def test_an_add_looks_again_and_for_sockets_when_the_daemon_asks(runtime):
-    assert runtime("ADD", records.recheck(), records.whose([1]), DONE) == (0, {"ips": []})
+    assert runtime("ADD", records.recheck(), records.ask_socket_owner([1]), DONE) == (0, {"ips": []})
     assert [(call.turn, call.looks) for call in runtime.calls] == [(1, True), (2, True), (2, False)]
 
 
@@ -288,4 +288,4 @@ def test_the_daemon_is_told_which_of_the_sockets_that_it_named_are_the_container
     monkeypatch.setattr(plugin, "own_sockets", {b"7,8": b"8"}.__getitem__)
     sent, pack = [], plugin.pack
     monkeypatch.setattr(plugin, "pack", lambda request: sent.append(dict(request)[b"S"]) or pack(request))
-    assert (runtime("ADD", records.whose([7, 8]), DONE), sent) == ((0, {"ips": []}), [b"", b"8"])
+    assert (runtime("ADD", records.ask_socket_owner([7, 8]), DONE), sent) == ((0, {"ips": []}), [b"", b"8"])

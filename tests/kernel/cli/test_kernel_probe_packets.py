@@ -104,11 +104,11 @@ def test_the_links_mtu_counts_and_not_what_the_kernel_believes_of_the_path(netns
 def test_probes_go_on_until_the_body_ends(netns, icmp, server, monkeypatch):
     monkeypatch.setattr(probe, "AGAIN_S", 0.001)
     before = set(threading.enumerate())
-    with probe.going_on(netns.call, HERE, THERE, 80):
+    with probe.probing(netns.call, HERE, THERE, 80):
         for _ in range(2):
             with server.accept()[0] as connection:
                 assert connection.getpeername()[0] == HERE
-    with probe.going_on(netns.call, HERE, THERE, 0):
+    with probe.probing(netns.call, HERE, THERE, 0):
         assert icmp.recvfrom(100)[1][0] == HERE
     assert set(threading.enumerate()) <= before
 

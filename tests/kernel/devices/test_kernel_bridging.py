@@ -60,12 +60,10 @@ class BridgeHost:
         self.ns, self.far = make_netns(), make_netns()
         # else a flag ends while we compare
         self.ns.run("sysctl", "-qw", "net.ipv6.conf.default.accept_dad=0")
-        for card in ("eth0", "eth1"):
-            self.ns.run(
-                "ip", "link", "add", card, "type", "veth", "peer", "name", card, "netns", self.far.name
-            )
+        for nic in ("eth0", "eth1"):
+            self.ns.run("ip", "link", "add", nic, "type", "veth", "peer", "name", nic, "netns", self.far.name)
             for ns in (self.ns, self.far):
-                ns.run("ip", "link", "set", card, "up")
+                ns.run("ip", "link", "set", nic, "up")
         self.kernel = self.ns.call(Namespace)
         self.bridging = self.kernel.bridging
         link = lan_link(MARK, BRIDGE_ID, Bridge("br0", OWN_MAC))
@@ -79,13 +77,13 @@ class BridgeHost:
         return self.ns.json("ip", "-j", "link", "show", "dev", dev)[0]["address"]
 
     def move(self, **more):
-        card = self.bridging.card("eth0")
-        return Move("eth0", "br0", card.mac, index=card.index, **more)
+        nic = self.bridging.nic("eth0")
+        return Move("eth0", "br0", nic.mac, index=nic.index, **more)
 
     def joins(self):
         """Join as the shell does; returns how to leave."""
-        eth0, br0 = (self.bridging.card(name) for name in ("eth0", "br0"))
-        had, before = (self.bridging.device_configuration(card.index) for card in (eth0, br0))
+        eth0, br0 = (self.bridging.nic(name) for name in ("eth0", "br0"))
+        had, before = (self.bridging.device_configuration(nic.index) for nic in (eth0, br0))
         self.bridging.join(self.move())
         return Move("eth0", "br0", OWN_MAC, eth0.index, had.packed, before.packed)
 
@@ -258,7 +256,7 @@ def test_the_kernels_no_to_a_parent_is_undone_too(host):
 
 
 def test_everything_survives_the_way_to_the_disk(host):
-    index = host.give().bridging.card("eth0").index
+    index = host.give().bridging.nic("eth0").index
     things = host.ns.call(configuration.read, host.kernel._netlink, index)
     assert configuration.unpack(configuration.pack(things)) == things
     assert len({configuration.key(thing) for thing in things}) == len(things)
@@ -266,19 +264,25 @@ def test_everything_survives_the_way_to_the_disk(host):
 
 def test_a_card_says_what_it_is(host):
     host.give("link add mv0 link eth1 type macvlan\nlink set eth0 master br0\n")
-    eth0, eth1, br0, lo = (host.bridging.card(name) for name in ("eth0", "eth1", "br0", "lo"))
+    eth0, eth1, br0, lo = (host.bridging.nic(name) for name in ("eth0", "eth1", "br0", "lo"))
     assert (eth0.master, eth0.master_kind, eth0.up, eth0.ethernet) == ("br0", "bridge", True, True)
-    assert ([*map(str, host.bridging.sharing(eth1.index))], eth1.master) == (["macvlan mv0"], "")
+    assert ([*map(str, host.bridging.macvlans_and_ipvlans(eth1.index))], eth1.master) == (["macvlan mv0"], "")
     host.ns.run("ip", "link", "property", "add", "dev", "eth1", "altname", "enp3s0", "altname", "e" * 40)
-    assert host.bridging.card("enp3s0") == host.bridging.card("e" * 40) == eth1
+    assert host.bridging.nic("enp3s0") == host.bridging.nic("e" * 40) == eth1
     assert (br0.ports, br0.kind, names.is_lan_bridge(br0.alias)) == (("eth0",), "bridge", True)
-    assert (host.bridging.brief("eth0").master, host.bridging.brief("br0").master) == ("br0", "")
-    assert (host.bridging.brief("eth0").index, host.bridging.brief("nosuch").missing) == (eth0.index, True)
-    assert (lo.loopback, lo.ethernet, host.bridging.card("nosuch").missing) == (True, False, True)
+    assert (host.bridging.read_nic_basics("eth0").master, host.bridging.read_nic_basics("br0").master) == (
+        "br0",
+        "",
+    )
+    assert (host.bridging.read_nic_basics("eth0").index, host.bridging.read_nic_basics("nosuch").missing) == (
+        eth0.index,
+        True,
+    )
+    assert (lo.loopback, lo.ethernet, host.bridging.nic("nosuch").missing) == (True, False, True)
     host.ns.run("sysctl", "-qw", "net.ipv6.conf.br0.forwarding=1")
-    assert not host.bridging.card("br0").accept_ra
+    assert not host.bridging.nic("br0").accept_ra
     host.ns.run("sysctl", "-qw", "net.ipv6.conf.br0.accept_ra=2")
-    assert host.bridging.card("br0").accept_ra
+    assert host.bridging.nic("br0").accept_ra
 
 
 def test_what_is_on_the_operators_bridge_is_neither_ours_nor_foreign(host):

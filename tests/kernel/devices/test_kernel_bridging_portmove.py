@@ -18,8 +18,8 @@ from tests.kernel.inplace import (
     NEWLINK,
     NEWNEIGH,
     NEWROUTE,
-    card,
     kind_of,
+    nic,
     refusal,
 )
 from tests.kernel.layout import ip
@@ -35,7 +35,7 @@ def held(*addresses, on="eth0"):
 
 @pytest.fixture
 def host(here):
-    here.ip(card("eth0", 5, "address 02:00:00:00:00:05"), "link add br0 index 9 txqueuelen 500 type bridge")
+    here.ip(nic("eth0", 5, "address 02:00:00:00:00:05"), "link add br0 index 9 txqueuelen 500 type bridge")
     return bridging.Bridging(here.link)
 
 
@@ -68,12 +68,20 @@ def test_an_address_is_put_before_it_is_taken_and_one_of_ipv6_only_once_it_works
     assert lengths == [501, 500], "a changed queue starts the bridge"
     moved = [NEWADDR, NEWADDR, DELADDR, NEWNEIGH]
     assert batches(here) == [[NEWLINK] * 4 + moved, "look at 9", [DELADDR]]
-    assert (host.brief("br0").up, host.brief("br0").mac, host.brief("eth0").master) == (True, MAC, "br0")
+    assert (
+        host.read_nic_basics("br0").up,
+        host.read_nic_basics("br0").mac,
+        host.read_nic_basics("eth0").master,
+    ) == (True, MAC, "br0")
     here.ip(NEIGHBOUR.format(4).replace("eth0", "br0").replace("add 10", "replace 10"))
     here.link.refuse(NEWNEIGH, errno.ENOBUFS)  # of no consequence
     assert host.leave(replace(MOVE, mac=b"\2" * 6)) == []
     assert batches(here) == [moved, "look at 5", [DELADDR, NEWLINK, NEWLINK]]
-    assert (host.brief("br0").up, host.brief("br0").mac, host.brief("eth0").master) == (True, b"\2" * 6, "")
+    assert (
+        host.read_nic_basics("br0").up,
+        host.read_nic_basics("br0").mac,
+        host.read_nic_basics("eth0").master,
+    ) == (True, b"\2" * 6, "")
 
 
 @pytest.mark.parametrize(("works_at", "waited"), [(0, 0), (0.05, 0.05), (9, 0.2)])
@@ -112,7 +120,7 @@ def test_a_refused_move_is_undone_in_the_same_order_and_the_bridge_keeps_its_own
     )
     assert batches(here)[1:] == [[NEWADDR, NEWADDR], "look at 5", [DELADDR, NEWLINK]]
     assert here.addresses() == {"eth0": ["10.1.0.1/32", "fd01::1/128"], "br0": ["10.2.0.1/32", "10.2.0.2/32"]}
-    assert host.brief("eth0").master == ""
+    assert host.read_nic_basics("eth0").master == ""
 
 
 @pytest.mark.parametrize("number", [errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV])
@@ -162,7 +170,7 @@ def test_the_first_refusal_on_the_way_back_is_named(here, host):
 
 def test_a_card_leaves_a_bridge_that_has_another_name_by_now(here, host):
     here.ip("link set br0 name br1", "link set eth0 master br1")
-    assert (host.leave(MOVE), host.brief("eth0").master) == ([], "")
+    assert (host.leave(MOVE), host.read_nic_basics("eth0").master) == ([], "")
 
 
 def test_leaving_goes_on_after_refusals_and_returns_them_all(here, host):
@@ -170,13 +178,13 @@ def test_leaving_goes_on_after_refusals_and_returns_them_all(here, host):
     here.link.refuse(NEWADDR, errno.ENOMEM)
     here.link.refuse(NEWLINK, errno.EPERM, MAC)
     assert [error.what for error in host.leave(MOVE)] == ["address 10.1.0.1/32 on eth0: no", "MAC of br0: no"]
-    assert host.brief("eth0").master == ""
+    assert host.read_nic_basics("eth0").master == ""
 
 
 def test_a_missing_device_is_named_and_an_unplugged_card_has_left(here, host):
-    for move in (replace(MOVE, card="gone"), replace(MOVE, bridge="gone")):
+    for move in (replace(MOVE, nic="gone"), replace(MOVE, bridge="gone")):
         assert refusal(host.join, move) == (errno.ENODEV, "device gone does not exist; nothing was changed")
-    assert host.leave(replace(MOVE, card="gone")) == []
+    assert host.leave(replace(MOVE, nic="gone")) == []
     for after in (0, 1):
         here.link.refuse(GETLINK, errno.ENOBUFS, times=1, after=after)
         assert refusal(host.join, MOVE)[0] == errno.ENOBUFS
@@ -202,9 +210,9 @@ def test_what_was_lost_comes_back_if_asked_also_to_a_card_that_was_plugged_in_an
     leases = (
         f"10.1.0.{n} valid_lft {s} preferred_lft {s}" for n, s in ((1, 9000), (2, 9000), (3, 9000), (4, 600))
     )
-    here.ip(held(*leases), card("eth1", 6), "route add 10.4.0.0/16 nexthop dev eth0 nexthop dev eth1")
+    here.ip(held(*leases), nic("eth1", 6), "route add 10.4.0.0/16 nexthop dev eth0 nexthop dev eth1")
     move = replace(MOVE, configuration=host.device_configuration(5).packed, elapsed_s=600, restore=restore)
-    here.ip("link del eth0", card("eth0", 7), held("10.1.0.1"), held("10.1.0.2", on="br0"))
+    here.ip("link del eth0", nic("eth0", 7), held("10.1.0.1"), held("10.1.0.2", on="br0"))
     assert not getattr(host, way)(move)
     expires = {each["local"]: "dynamic" in each for each in here.devices("addr")[target]["addr_info"]}
     assert expires == {"10.1.0.1": False, "10.1.0.2": False} | ({"10.1.0.3": True} if restore else {})
@@ -226,10 +234,12 @@ def test_a_card_is_described_whole(here, host, monkeypatch, tmp_path):
     (tmp_path / "eth0/phy80211").mkdir(parents=True)
     here.ip("link set eth0 master br0 mtu 1400 alias uplink")
     whole = Nic("eth0", False, 5, "veth", "uplink", True, True, False, True, True, "br0", "bridge", 1400, MAC)
-    assert (host.brief("eth0"), host.card("eth0")) == (whole, replace(whole, accept_ra=True))
+    assert (host.read_nic_basics("eth0"), host.nic("eth0")) == (whole, replace(whole, accept_ra=True))
     here.ip("link set far5 down")
-    assert host.brief("eth0") == replace(whole, carrier=False)
-    assert host.brief("lo") == Nic("lo", index=1, loopback=True, ethernet=False, mtu=65536, mac=bytes(6))
+    assert host.read_nic_basics("eth0") == replace(whole, carrier=False)
+    assert host.read_nic_basics("lo") == Nic(
+        "lo", index=1, loopback=True, ethernet=False, mtu=65536, mac=bytes(6)
+    )
 
 
 def test_above_a_card_are_the_macvlans_and_ipvlans_that_stand_on_it(here, host):
@@ -237,9 +247,9 @@ def test_above_a_card_are_the_macvlans_and_ipvlans_that_stand_on_it(here, host):
         *(f"link add top{n} link eth0 type macvlan" for n in range(5)),
         "link add beside link br0 type macvlan",
     )
-    here.another().ip(card("eth0", 5), f"link add guest link eth0 netns {here.path} type macvlan")
+    here.another().ip(nic("eth0", 5), f"link add guest link eth0 netns {here.path} type macvlan")
     here.link.kinds = {"top1": "macvtap", "top2": "ipvlan", "top3": "ipvtap", "top4": "vlan"}
-    assert sorted(upper.name for upper in host.sharing(host.card("eth0").index)) == [
+    assert sorted(upper.name for upper in host.macvlans_and_ipvlans(host.nic("eth0").index)) == [
         "top0",
         "top1",
         "top2",
@@ -257,6 +267,6 @@ def test_a_card_that_forwards_hears_routers_only_if_told_to(here, host):
     ):
         here.sysctl("ipv6/conf/eth0/forwarding", forwarding)
         here.sysctl("ipv6/conf/eth0/accept_ra", accept_ra)
-        assert host.card("eth0").accept_ra == hears
+        assert host.nic("eth0").accept_ra == hears
     here.ip("link set eth0 mtu 1000")
-    assert not host.card("eth0").accept_ra, "it has no IPv6"
+    assert not host.nic("eth0").accept_ra, "it has no IPv6"

@@ -16,8 +16,8 @@ from tests.kernel.inplace import (
     NEWADDR,
     NEWNEIGH,
     NEWROUTE,
-    card,
     kind_of,
+    nic,
     refusal,
 )
 from tests.kernel.layout import ip
@@ -28,7 +28,7 @@ MAC = "lladdr 02:00:00:00:00:40"
 
 
 def give(here, *lines):
-    here.ip(card("eth0", 5), card("eth1", 6), card("eth2", 7), *lines)
+    here.ip(nic("eth0", 5), nic("eth1", 6), nic("eth2", 7), *lines)
     return configuration.read(here.link, 5)
 
 
@@ -81,7 +81,7 @@ def test_a_thing_is_the_same_after_its_way_over_the_disk_to_another_device(here,
     things = configuration.unpack(configuration.pack(give(here, "link set lo up", script)))
     before = shown()
     answers = here.link.transact(
-        [*configuration.put(things[::-1], ETH0, ETH1), *configuration.drop(things, ETH0)]
+        [*configuration.put(things[::-1], ETH0, ETH1), *configuration.delete_requests(things, ETH0)]
     )
     assert {error.errno for error in answers if error} <= {errno.EEXIST}  # an address brings its prefix route
     assert shown() == sorted(line.replace("eth0", "eth1") for line in before)
@@ -175,7 +175,7 @@ def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may
 
 def test_of_two_addresses_in_one_prefix_only_the_one_named_is_replaced_or_taken_off(here):
     _, second = give(here, *(f"addr add 10.1.0.{n}/24 dev eth0 noprefixroute" for n in (1, 2)))
-    messages = configuration.put([second], ETH0, ETH0) + configuration.drop([second], ETH0)
+    messages = configuration.put([second], ETH0, ETH0) + configuration.delete_requests([second], ETH0)
     assert (here.link.transact(messages), here.addresses()) == ([None, None], {"eth0": ["10.1.0.1/24"]})
 
 
@@ -263,7 +263,7 @@ def test_lifetimes_are_shortened_and_what_has_expired_goes():
     lasting = [lives(FOREVER, FOREVER), address(), route((6, u32(7)))]
     expired = [lives(60, 60), route((23, u32(60)))]
     passing = [lives(70, 100), lives(10, 61), lives(FOREVER, 100), route((23, u32(61)))]
-    assert configuration.aged(expired + lasting + passing, 60) == [
+    assert configuration.with_elapsed_lifetime(expired + lasting + passing, 60) == [
         *lasting, lives(10, 40), lives(0, 1), lives(40, 40), route((23, u32(1))),
     ]  # fmt: skip
 
@@ -274,14 +274,14 @@ def test_leased_are_the_ipv4_addresses_that_expire(here):
         for a in ("10.1.0.1 peer 10.1.0.9", "fd01::1/64")
     )
     things = give(here, *expiring, "addr add 10.2.0.1/24 dev eth0 metric 7")
-    assert configuration.leased([address(family=2), *things]) == ["10.1.0.1"]
+    assert configuration.leased_addresses([address(family=2), *things]) == ["10.1.0.1"]
 
 
 def test_advertised_are_a_routers_routes_and_the_addresses_made_of_its_prefixes():
     plain = [route(), address(), address((8, u32(0xFFF - 0x100))), address((8, u32(0x100)), family=2)]
-    assert not configuration.advertised(plain)
-    assert configuration.advertised([*plain, route(protocol=9)])
-    assert configuration.advertised([*plain, address((8, u32(0x100)))])
+    assert not configuration.needs_advertisements(plain)
+    assert configuration.needs_advertisements([*plain, route(protocol=9)])
+    assert configuration.needs_advertisements([*plain, address((8, u32(0x100)))])
 
 
 def test_only_the_ways_of_a_route_follow_a_device_to_its_new_number():
@@ -289,7 +289,10 @@ def test_only_the_ways_of_a_route_follow_a_device_to_its_new_number():
         return route((9, b"".join(struct.pack("=HBBi", 8, 0, 2, index) for index in indices)))
 
     others = [route(), address((9, u32(5)))]
-    assert [configuration.of(thing, ETH0, ETH1) for thing in (ways(5, 7), *others)] == [ways(6, 7), *others]
+    assert [configuration.moved_to(thing, ETH0, ETH1) for thing in (ways(5, 7), *others)] == [
+        ways(6, 7),
+        *others,
+    ]
 
 
 def test_learnt_neighbours_are_stale_on_another_device(here):

@@ -9,7 +9,7 @@ from msgspec.structs import astuple
 from meshd.kernel.devices import peer_device
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.plan import names
-from tests.kernel.inplace import DELLINK, GETLINK, card, refusal
+from tests.kernel.inplace import DELLINK, GETLINK, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK
 
 NAME, GETNSID = "mue0e0e0e0", 90
@@ -27,7 +27,7 @@ def pair(name, box, ifname, alias=ALIAS):
 @pytest.fixture
 def box(here):
     box = here.another()
-    here.ip(card("eth0", 5), macvlan(box))
+    here.ip(nic("eth0", 5), macvlan(box))
     return box
 
 
@@ -37,32 +37,32 @@ def devices(here):
 
 
 def test_ours_are_those_on_a_card_of_this_host_and_they_are_asked_for_each_time(here, box, devices):
-    here.another().ip(card("eth0", 5), macvlan(box, 1))
-    assert devices.where(NAME) is None
-    assert [seen.name for seen in devices.look()] == ["lan0"]
-    assert (devices.found, devices.where(NAME)) == ({NAME: (0, 20)}, (0, 20))
+    here.another().ip(nic("eth0", 5), macvlan(box, 1))
+    assert devices.location_of(NAME) is None
+    assert [seen.name for seen in devices.search()] == ["lan0"]
+    assert (devices.found, devices.location_of(NAME)) == ({NAME: (0, 20)}, (0, 20))
     for change in ("link del lan0", "link add other index 20 type bridge"):
         box.ip(change)
-        assert devices.where(NAME) is None
+        assert devices.location_of(NAME) is None
     assert (devices.delete(NAME), devices.found, here.link.sent) == (None, {}, [])
 
 
 @pytest.mark.parametrize("deleted", [False, True])
 def test_where_there_were_none_nobody_looks_until_one_is_made_or_deleted(here, devices, deleted):
-    assert devices.look() == []
+    assert devices.search() == []
     box = here.another()
-    here.ip(card("eth0", 5), macvlan(box))
-    assert devices.look() == []
+    here.ip(nic("eth0", 5), macvlan(box))
+    assert devices.search() == []
     if deleted:
         assert (devices.delete(NAME), box.devices(), devices.found) == (None, {}, {})
     else:
-        devices.expected()
-        assert [len(devices.look()), len(devices.look())] == [1, 1]
+        devices.note_created()
+        assert [len(devices.search()), len(devices.search())] == [1, 1]
 
 
 @pytest.mark.usefixtures("box")
 def test_deleting_a_known_device_reads_no_other(here, devices):
-    devices.look()
+    devices.search()
     here.link.asked.clear()
     assert (devices.delete(NAME), len(here.link.asked)) == (None, 1)
 
@@ -79,9 +79,9 @@ def test_a_refused_deletion_is_an_error_only_while_the_device_is_found(here, dev
 def test_a_namespace_that_cannot_be_read_does_not_hide_the_others(here, devices):
     here.ip(macvlan(here.another(), 1))
     here.link.refuse(GETLINK, errno.EACCES, times=1)
-    assert [seen.name for seen in devices.look()] == ["lan1"]
+    assert [seen.name for seen in devices.search()] == ["lan1"]
     here.link.refuse(GETNSID, errno.EPERM, after=1)
-    assert refusal(devices.look)[0] == errno.EPERM
+    assert refusal(devices.search)[0] == errno.EPERM
 
 
 def test_all_devices_of_a_container_are_found_though_pairs_are_missing_too(here, box, devices):
@@ -111,7 +111,7 @@ def test_a_hosts_end_is_found_by_namespace_name_and_mark(here, devices):
 
 
 def test_a_container_has_ended_where_its_device_or_its_namespace_is_gone(here, box, devices):
-    here.ip(pair("mh0", box, "eth0"), pair("unasked", box, "eth1"), pair("mh3", box, "eth3"), card("mh1", 30))
+    here.ip(pair("mh0", box, "eth0"), pair("unasked", box, "eth1"), pair("mh3", box, "eth3"), nic("mh1", 30))
     ends = {"mh0": 0, "mh1": 0, "mh2": 0, NAME: 5, "mu11111111": 5, "mu22222222": 77}
     assert devices.ended(ends) == {"mh2", "mu11111111"}
     here.link.refuse(GETNSID, errno.EPERM)  # pairs need no look into all namespaces

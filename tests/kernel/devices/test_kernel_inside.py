@@ -12,8 +12,8 @@ from meshd.kernel.devices.inside import ContainerState, Default, Route
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.model import Endpoint, Network, Subnet
-from meshd.plan.source_routing import Rule, Way, ways
-from tests.kernel.inplace import NEWLINK, card, kind_of
+from meshd.plan.source_routing import Rule, Way, source_routes
+from tests.kernel.inplace import NEWLINK, kind_of, nic
 from tests.kernel.layout import ip
 
 V4, V6 = socket.AF_INET, socket.AF_INET6
@@ -53,7 +53,7 @@ def carry_out(steps, host, box, index=0):
 def test_a_link_is_moved_named_and_configured_and_doing_it_again_changes_nothing(here):
     box = here.another()
     box.sysctl("ipv6/conf/default/disable_ipv6", 1)
-    here.ip(card("mp0", 5))
+    here.ip(nic("mp0", 5))
     routes = [
         route("0.0.0.0/0", "10.1.0.1", 7),
         route("10.9.0.0/16"),
@@ -92,15 +92,15 @@ def test_only_an_interface_with_ipv6_gets_a_link_local_address(here, count, mtu,
 
 
 def test_a_route_that_another_interface_has_is_not_taken_from_it(here):
-    here.ip(card("eth0", 5), card("eth1", 6), "route add 10.9.0.0/16 dev eth1")
+    here.ip(nic("eth0", 5), nic("eth1", 6), "route add 10.9.0.0/16 dev eth1")
     steps = inside.plumb("mp0", "eth0", 1400, ADDRS[:1], [route("10.9.0.0/16")], moved=True)
     assert carry_out(steps, here, here) == [(errno.EEXIST, "eth0 cannot have the route 10.9.0.0/16")]
 
 
 def test_what_the_caller_saw_is_read(here):
     here.ip(
-        card("eth0", 5, "address 02:00:00:00:00:05"),
-        card("eth1", 6),
+        nic("eth0", 5, "address 02:00:00:00:00:05"),
+        nic("eth1", 6),
         "addr add 10.1.0.2/24 dev eth0",
         "addr add fd02::2/64 dev eth1 nodad",
         "route add default via 10.1.0.1 metric 3",
@@ -113,10 +113,10 @@ def test_what_the_caller_saw_is_read(here):
     (link,) = here.link.get([linkdump.get_request("eth0")])
     defaults = (Default(V4, 5, ip("10.1.0.1"), 3), Default(V6, 6, ip("fd02::1"), 4))
     rest = (defaults, {ip("10.1.0.2"): 5, ip("fd02::2"): 6})
-    assert inside.seen(link, *dumps) == (5, bytes.fromhex("020000000005"), True, {ADDRS[0]}, *rest)
-    assert inside.seen(frames.request(2, 0, b"\xff" * 20), *dumps) == (0, b"", False, set(), *rest)
+    assert inside.parse_state(link, *dumps) == (5, bytes.fromhex("020000000005"), True, {ADDRS[0]}, *rest)
+    assert inside.parse_state(frames.request(2, 0, b"\xff" * 20), *dumps) == (0, b"", False, set(), *rest)
     here.ip("link set eth0 down")
-    assert not inside.seen(*here.link.get([linkdump.get_request("eth0")]), b"", b"").up
+    assert not inside.parse_state(*here.link.get([linkdump.get_request("eth0")]), b"", b"").up
 
 
 def way(ifname, table, address, gateway=None):
@@ -140,7 +140,10 @@ def test_a_lone_address_needs_a_table_only_where_its_interface_is_not_the_way_ou
         ([default[own]._replace(metric=2)], [(own, 6, 1)], True),
         ([default[own]._replace(metric=1)], [(own, 6, 100)], False),
     ):
-        assert bool(inside.ways_out("eth0", [one], routes, there(5, defaults))) == needed, (routes, defaults)
+        assert bool(inside.source_routing_steps("eth0", [one], routes, there(5, defaults))) == needed, (
+            routes,
+            defaults,
+        )
 
 
 @pytest.mark.parametrize(
@@ -151,7 +154,7 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
     here, version, nets, bits, zero
 ):
     box, (one, two) = here.another(), nets
-    box.ip(card("eth0", 5), card("eth1", 6), f"addr add {one}2/{bits} dev eth0")
+    box.ip(nic("eth0", 5), nic("eth1", 6), f"addr add {one}2/{bits} dev eth0")
     box.run(
         "ip",
         f"-{version}",
@@ -167,7 +170,7 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
     ]
     ways[0].prefixes.append(f"{two}{zero}/{bits}")
     seen = there(5, [(V4, 5, 0), (V6, 5, 0)], {ip(f"{two}2"): 6})
-    refused = carry_out(inside.ways_out("eth0", ways, [], seen), here, box, 5)
+    refused = carry_out(inside.source_routing_steps("eth0", ways, [], seen), here, box, 5)
     assert refused == [(errno.EEXIST, "eth1 cannot have its own routing table")], "the rule that they share"
     assert [line for line in box.run("ip", "-N", f"-{version}", "rule") if line.startswith("1")] == [
         f"10: from {one}2 lookup 100",
@@ -193,7 +196,10 @@ def test_what_comes_in_is_limited_on_the_host_and_what_goes_out_inside(here, int
     here.ip(f"link add mh0 index 7 up type veth peer name eth0 index 5 netns {box.path}")
     box.run("tc", "qdisc", "add", "dev", "eth0", "root", "handle", "1:", "pfifo")
     for unit in (1000, 10**6):  # the second limit replaces the first
-        assert carry_out(inside.shape("mh0", "eth0", (into * unit, 0), (out * unit, 0)), here, box, 5) == []
+        assert (
+            carry_out(inside.rate_limit_steps("mh0", "eth0", (into * unit, 0), (out * unit, 0)), here, box, 5)
+            == []
+        )
     for place, rate in ((here, into), (box, out)):
         rates = [line.partition(" rate ")[2].split()[0] for line in place.run("tc", "qdisc") if "tbf" in line]
         assert rates == ([f"{rate}Mbit"] if rate else [])
@@ -228,13 +234,16 @@ def test_only_new_dns_queries_leave_through_an_endpoint_without_the_default_rout
 ):
     box, (one, two) = here.another(), nets
     nodad = " nodad" * (version == 6)
-    box.ip(card("eth0", 5), card("eth1", 6), f"addr add {one}2/{bits} dev eth0{nodad}")
+    box.ip(nic("eth0", 5), nic("eth1", 6), f"addr add {one}2/{bits} dev eth0{nodad}")
     box.ip(f"addr add {two}2/{bits} dev eth1{nodad}", f"route add default via {one}1")
     network = Network(
         "blue", "overlay", (Subnet(str(ipaddress.ip_network(f"{two}1/{bits}", False)), f"{two}1"),)
     )
     endpoint = Endpoint(bytes(16), bytes(16), "web", 1, (ip(f"{two}2"),), bytes(6), "eth1")
-    found = [*ways(network, endpoint, [(version, f"{two}1")], ["192.0.2.53", "2001:db8::53"])]
-    assert carry_out(inside.ways_out("eth1", found, [], there(6, []), always=True), here, box, 6) == []
+    found = [*source_routes(network, endpoint, [(version, f"{two}1")], ["192.0.2.53", "2001:db8::53"])]
+    assert (
+        carry_out(inside.source_routing_steps("eth1", found, [], there(6, []), always=True), here, box, 6)
+        == []
+    )
     for packet, device in (("dport 53", "eth1"), ("dport 80", "eth0"), (f"dport 53 from {one}2", "eth0")):
         assert f"dev {device}" in box.ip(f"route get {resolver} ipproto udp {packet}")[0], packet

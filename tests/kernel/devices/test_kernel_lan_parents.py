@@ -12,7 +12,7 @@ from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL
 from meshd.kernel.rows import addresses
 from meshd.plan import names
 from meshd.plan.host.parents import Parent
-from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, card, refusal
+from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 
 DEVICE = ContainerDevice(
@@ -22,18 +22,18 @@ DEVICE = ContainerDevice(
 
 @pytest.fixture
 def lan(here):
-    here.ip(card("eth0", 5))
+    here.ip(nic("eth0", 5))
     here.containers = ContainerDevices(here.link)
     return Lan(here.link, here.containers)
 
 
 def test_a_new_device_is_looked_for_in_containers_though_there_were_none(here, lan):
-    here.containers.look()
+    here.containers.search()
     lan.make_container_device(DEVICE)
     made = lan.parent("mu0")
     assert (made.up, made.mtu, made.mac, len(here.link.sent)) == (False, 1400, DEVICE.mac, 1)
     here.ip(f"link set mu0 netns {here.another().path}")
-    assert [seen.name for seen in here.containers.look()] == ["mu0"]
+    assert [seen.name for seen in here.containers.search()] == ["mu0"]
 
 
 def test_a_vlan_is_made_up_and_ours_are_listed(here, lan):
@@ -106,7 +106,7 @@ def test_only_a_parents_own_ipv6_link_local_address_lets_it_solicit(here, monkey
 def test_a_default_route_that_names_no_device_is_passed_over(here, lan):
     here.sysctl("ipv4/nexthop_compat_mode", 0)
     here.ip(
-        card("eth1", 6),
+        nic("eth1", 6),
         "nexthop add id 7 dev eth0",
         "route add default nhid 7",
         "route add 10.4.0.0/16 dev eth0",

@@ -75,9 +75,9 @@ def test_a_vlan_sub_interface_is_said_as_pyroute2_says_it(number):
 
 def test_what_is_asked_of_another_namespace_names_it_as_pyroute2_does():
     target = [("IFLA_IF_NETNSID", 3)]  # its name before 5.0
-    assert lanlinks.delete_there(9, 3) == encoded(target, kind=17, flags=1, index=9)
-    assert lanlinks.get_there(9, 3) == encoded(target, kind=18, flags=1, index=9)
-    assert lanlinks.get_there(0, 3) == encoded(target, kind=18, flags=1)
+    assert lanlinks.delete_in_namespace(9, 3) == encoded(target, kind=17, flags=1, index=9)
+    assert lanlinks.get_in_namespace(9, 3) == encoded(target, kind=18, flags=1, index=9)
+    assert lanlinks.get_in_namespace(0, 3) == encoded(target, kind=18, flags=1)
 
 
 @pytest.mark.parametrize("text", ["192.0.2.9", "2001:db8::9"])
@@ -91,7 +91,7 @@ def test_asking_for_an_address_is_said_as_pyroute2_says_it(text):
     message["ifindex"], message["flags"] = 7, 0x01  # NTF_USE
     message["attrs"] = [("NDA_DST", text)]
     message.encode()
-    assert conflict.use(7, packed) == bytes(message.data)
+    assert conflict.resolve_request(7, packed) == bytes(message.data)
 
 
 # --- veth pairs, and what every device of ours is told --------------------------------------------------------------
@@ -167,11 +167,11 @@ def test_a_vxlan_device_joins_its_bridge_and_gets_its_address_as_pyroute2_says_i
 
 
 def test_names_marks_and_deletions_are_said_as_pyroute2_says_them():
-    name, gone = linkwrite.named(VETH.name), {"kind": linkdump.RTM_DELLINK}
-    assert linkwrite.change(name + linkwrite.marked(VETH.alias)) == encoded([NAMED, MARKED], flags=1)
+    name, gone = linkwrite.name_attribute(VETH.name), {"kind": linkdump.RTM_DELLINK}
+    assert linkwrite.change(name + linkwrite.alias_attribute(VETH.alias)) == encoded([NAMED, MARKED], flags=1)
     assert linkwrite.change(name, 9) == encoded([NAMED], flags=1, index=9)
     assert linkwrite.change(b"", 9, up=False) == encoded([], flags=1, index=9, up=False)
-    group, member = ("IFLA_GROUP", 0x4D657368), linkwrite.in_group(0x4D657368)
+    group, member = ("IFLA_GROUP", 0x4D657368), linkwrite.group_attribute(0x4D657368)
     assert linkwrite.change(member, 9) == encoded([group], flags=1, index=9)
     assert linkwrite.change(member, **gone) == encoded([group], kind=17, flags=1)
     assert linkwrite.change(b"", 9, **gone) == encoded([], kind=17, flags=1, index=9)

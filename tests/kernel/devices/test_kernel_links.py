@@ -15,7 +15,7 @@ from meshd.errors import KernelError
 from meshd.kernel.devices.linkdump import RTM_NEWLINK
 from meshd.kernel.namespace import Namespace
 from meshd.plan import names
-from meshd.plan.changes.devices import why_remake
+from meshd.plan.changes.devices import why_recreate
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
@@ -184,7 +184,7 @@ def test_what_the_kernel_cannot_change_is_said_and_remade(host, field):
     vxlan, why = REMAKES[field]
     old = desired.links[VXLAN]
     new = Link(VXLAN, "vxlan", ALIAS, MTU, mac=old.mac, master=BRIDGE, port=old.port, vxlan=vxlan)
-    assert why_remake(new, old) == why
+    assert why_recreate(new, old) == why
     assert put(host, new) == [f"device {VXLAN} must be recreated: {why}"]
     assert host.kernel.dump(MARK).ours.links[VXLAN] == old
     assert host.kernel.apply([RemakeLink(new, why)]) == []
@@ -193,8 +193,8 @@ def test_what_the_kernel_cannot_change_is_said_and_remade(host, field):
 
 def test_another_kind_has_to_be_remade():
     bridge, veth = Link("a", "bridge", ALIAS, 1500), Link("a", "veth", ALIAS, 1500)
-    assert why_remake(bridge, veth) == "kind is veth, should be bridge"
-    assert why_remake(bridge, bridge) == ""
+    assert why_recreate(bridge, veth) == "kind is veth, should be bridge"
+    assert why_recreate(bridge, bridge) == ""
 
 
 def test_a_device_without_our_mark_is_neither_adjusted_nor_deleted(host):

@@ -15,7 +15,7 @@ from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
-from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, card, kind_of, refusal
+from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, kind_of, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 
 BRIDGE = Link("mo0", "bridge", ALIAS, 1400, mac=b"\2" * 6, localnet=True)
@@ -29,12 +29,12 @@ SHIM = Link("ms0", "macvlan", ALIAS, 1400, b"\12" * 6, parent="eth0", mode="priv
 
 @pytest.fixture
 def links(here):
-    here.echoes = OwnEvents()
-    here.echoes.listens = True
+    here.own_events = OwnEvents()
+    here.own_events.has_listener = True
     here.sysctl("ipv6/conf/default/addr_gen_mode", 0)
     for knob in ("route_localnet", "arp_ignore"):  # a namespace begins with the machine's
         here.sysctl(f"ipv4/conf/default/{knob}", 0)
-    return Links(here.link, here.echoes, ContainerDevices(here.link))
+    return Links(here.link, here.own_events, ContainerDevices(here.link))
 
 
 def seen(here):
@@ -50,7 +50,7 @@ def bridges(count):
 
 
 def test_devices_of_all_kinds_are_made_in_any_order_read_as_wanted_and_then_left_alone(here, links):
-    here.ip(card("eth0", 5))
+    here.ip(nic("eth0", 5))
     wanted = [FAR, NEAR, VXLAN, SHIM, BRIDGE]
     assert links.ensure(wanted) == [None] * 5
     found, shown = seen(here), here.devices()
@@ -125,8 +125,8 @@ def test_a_port_of_another_bridge_is_moved_though_its_flags_are_right(here, link
 def test_ipv6_is_spoken_of_only_where_the_device_will_have_it(has, mtu, kernel, down, told):
     before = linkdump.LinkInfo(5, "mo0", ALIAS, "bridge", True, 1000, b"", 0, 0, -2, has, b"", {}, None)
     *first, settle, _ = linkwrite.adjust(Link("mo0", "bridge", ALIAS, mtu), before, 0, inet6=kernel)
-    assert first == ([linkwrite.change(linkwrite.sized(mtu), 5, up=False)] if down else [])
-    assert (linkwrite.NO_LINK_LOCAL in settle, linkwrite.sized(mtu) in settle) == (told, mtu > 0)
+    assert first == ([linkwrite.change(linkwrite.mtu_attribute(mtu), 5, up=False)] if down else [])
+    assert (linkwrite.NO_LINK_LOCAL in settle, linkwrite.mtu_attribute(mtu) in settle) == (told, mtu > 0)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_a_new_device_that_cannot_be_set_up_is_deleted(here, links):
 
 
 def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here, links):
-    here.ip(card("eth0", 5), card("eth1", 6))
+    here.ip(nic("eth0", 5), nic("eth1", 6))
     links.ensure([*bridges(2), SHIM])
     here.link.sent.clear()
     here.link.kinds["mo1"] = "tun"
@@ -217,14 +217,18 @@ def test_devices_are_deleted_in_groups_and_each_change_is_noted_as_ours(here, li
     monkeypatch.setattr(secrets, "randbits", lambda _: 0)  # group 0 has all other devices
     monkeypatch.setattr("meshd.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     links.ensure(bridges(6))
-    assert here.echoes.take_device("mo0", *bridges(1))
+    assert here.own_events.take_device("mo0", *bridges(1))
     here.link.sent.clear()
     here.link.asked.clear()
     assert links.delete(["mo0", "gone", "mo1", "mo2", "mo4", "mo5"]) == [None] * 6
     assert [[*map(kind_of, batch)] for batch in here.link.sent] == [[NEWLINK, NEWLINK, DELLINK]] * 2 + [
         [DELLINK]
     ]
-    assert (len(here.link.asked), [*seen(here)], here.echoes.leaving("mo0")) == (6, ["lo", "mo3"], True)
+    assert (len(here.link.asked), [*seen(here)], here.own_events.is_deleting("mo0")) == (
+        6,
+        ["lo", "mo3"],
+        True,
+    )
 
 
 def test_a_refused_deletion_names_its_device_and_one_that_went_meanwhile_is_none(here, links):
@@ -253,7 +257,7 @@ def test_a_device_is_down_for_its_new_name_only_where_the_kernel_demands_it(here
 
 
 def test_only_devices_that_may_be_missing_cost_a_request(here, links):
-    here.ip(card("eth0", 5))
+    here.ip(nic("eth0", 5))
     here.link.asked.clear()
     assert links.indices(["gone", "lo", "eth0", "eth0"], {"lo", "gone"}) == {"lo": 1, "eth0": 5}
     assert here.link.asked == [linkdump.get_request("gone"), linkdump.get_request("eth0")]
@@ -275,7 +279,7 @@ def test_a_port_of_a_bond_has_no_flags_of_a_bridges():
     )
     message = linkwrite.change(info + frames.attribute(20, b"meshd2:\xff\0"), 5)
     found = linkdump.parse(message)
-    assert (found.port, found.alias, linkdump.marked(found)) == (None, "meshd2:\ufffd", False)
+    assert (found.port, found.alias, linkdump.is_marked(found)) == (None, "meshd2:\ufffd", False)
 
 
 def test_only_a_macvlan_or_ipvlan_with_an_endpoints_mark_is_its_device(here):

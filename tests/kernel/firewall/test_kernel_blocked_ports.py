@@ -8,11 +8,11 @@ from meshd.kernel.host import uplinks
 from meshd.kernel.host.uplinks import Uplink
 from meshd.kernel.namespace import Namespace
 from meshd.services.ports import blocked
-from meshd.services.ports.flows import Flow, Way
+from meshd.services.ports.flows import Flow, TrafficKind
 from tests.kernel.iproute2 import ip_batch
 
-PUBLISHED = Flow(Way.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)
-FORWARDED = PUBLISHED._replace(way=Way.FORWARDED)
+PUBLISHED = Flow(TrafficKind.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)
+FORWARDED = PUBLISHED._replace(way=TrafficKind.FORWARDED)
 UPLINKS = [Uplink(f"eth{n}", ip_address(f"192.0.{n}.1").packed) for n in (0, 1)]
 
 FORWARD_RULES = {

@@ -13,7 +13,7 @@ import pytest
 
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.plan import elements
-from meshd.plan.changes.stale_flows import FlowChanges, Published, doubt
+from meshd.plan.changes.stale_flows import FlowChanges, Published, after_element_changes
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
 
@@ -117,7 +117,7 @@ def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, fam
 
     @functools.cache
     def now(to):
-        return doubt(
+        return after_element_changes(
             {
                 of._replace(key=of.key.replace(key[1], port.to_bytes(2, "big"))): elements.data(
                     of.set, ip(to), (port - 8000).to_bytes(2, "big")
@@ -170,8 +170,8 @@ def test_what_an_address_that_is_given_up_had_is_forgotten_and_nothing_else(site
         two.sendto(b"within", (first, 9))  # second -> first, answered from first
         other = "10.9.9.77" if family == 4 else "fd09::77"
         assert len(site.entries()) == 4
-        assert site.forget(FlowChanges(given_up=frozenset({ip(other)}))) == 0
-        assert site.forget(FlowChanges(given_up=frozenset({ip(first)}))) == 3
+        assert site.forget(FlowChanges(released_ips=frozenset({ip(other)}))) == 0
+        assert site.forget(FlowChanges(released_ips=frozenset({ip(first)}))) == 3
         (left,) = site.entries()
         assert "dport=9 " in left
         assert re.search(rf"src={ipaddress.ip_address(second).exploded} ", left)
@@ -193,6 +193,8 @@ def test_nothing_in_doubt_asks_nothing(monkeypatch):
     no_sockets(monkeypatch, errno.EMFILE)
     assert Conntrack().forget(FlowChanges(), set) == 0
     assert (
-        doubt({elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")])
+        after_element_changes(
+            {elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")]
+        )
         == FlowChanges()
     )

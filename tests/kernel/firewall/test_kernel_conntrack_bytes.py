@@ -17,7 +17,7 @@ NEW, GET, DELETE = 0x100, 0x101, 0x102
 HOST, CLIENT, WEB, OLD = map(ip, ("192.0.2.1", "198.51.100.9", "10.0.0.2", "10.0.0.3"))
 CLIENT6, WEB6 = ip("2001:db8::9"), ip("fd00::2")
 PORT = Published(None, 17, 53, WEB, 5353)
-GIVEN_UP = FlowChanges(given_up=frozenset({WEB}))
+GIVEN_UP = FlowChanges(released_ips=frozenset({WEB}))
 UDP_53 = nested(2, attribute(1, b"\x11") + attribute(3, b"\0\x35"))
 
 
@@ -67,8 +67,8 @@ OUTWARD6 = connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), family=10)
         (GIVEN_UP, 0, []),
         (GIVEN_UP, 10_000, [ALL]),
         (GIVEN_UP, 10_001, FROM_WEB),
-        (FlowChanges(given_up=frozenset({WEB, OLD})), None, FROM_WEB + [each.replace(WEB, OLD) for each in FROM_WEB]),
-        (FlowChanges(bare=frozenset({WEB})), None, [ALL]),
+        (FlowChanges(released_ips=frozenset({WEB, OLD})), None, FROM_WEB + [each.replace(WEB, OLD) for each in FROM_WEB]),
+        (FlowChanges(unmasqueraded_ips=frozenset({WEB})), None, [ALL]),
         (FlowChanges((PORT._replace(address=HOST),)), None, [filtered(2, 1, UDP_53 + nested(1, attribute(2, HOST)), 0x2A)]),
         (FlowChanges((PORT._replace(address=CLIENT6, ip=WEB6),)), None, [filtered(10, 1, UDP_53, 0x28)]),
         (FlowChanges((PORT,) * 5, frozenset({WEB, WEB6, CLIENT6})), None, [*[TO_PORT] * 5, *FROM_WEB, ALL6]),
@@ -87,15 +87,15 @@ TO_OLD = connection(way(CLIENT, HOST), way(OLD, CLIENT, 5353, 4000))
 MANY = frozenset(bytes([10, 0, 0, n]) for n in range(100))
 CASES = {
     "given up": (GIVEN_UP, OUTWARD, 1),
-    "given up, v6": (FlowChanges(given_up=frozenset({WEB6})), OUTWARD6, 1),
-    "one of two": (FlowChanges(given_up=frozenset({WEB, OLD})), OUTWARD, 1),
-    "given up with many": (FlowChanges(given_up=MANY), OUTWARD, 1),
-    "bare": (FlowChanges(bare=MANY), OUTWARD, 1),
-    "bare, v6": (FlowChanges(bare=frozenset({WEB, WEB6})), OUTWARD6, 1),
-    "bare, v4": (FlowChanges(bare=frozenset({WEB, WEB6})), OUTWARD, 1),
+    "given up, v6": (FlowChanges(released_ips=frozenset({WEB6})), OUTWARD6, 1),
+    "one of two": (FlowChanges(released_ips=frozenset({WEB, OLD})), OUTWARD, 1),
+    "given up with many": (FlowChanges(released_ips=MANY), OUTWARD, 1),
+    "bare": (FlowChanges(unmasqueraded_ips=MANY), OUTWARD, 1),
+    "bare, v6": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6})), OUTWARD6, 1),
+    "bare, v4": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6})), OUTWARD, 1),
     "second in its buffer": (GIVEN_UP, TO_OLD + OUTWARD, 1),
-    "masqueraded": (FlowChanges(bare=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
-    "bare to the host": (FlowChanges(bare=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
+    "masqueraded": (FlowChanges(unmasqueraded_ips=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
+    "bare to the host": (FlowChanges(unmasqueraded_ips=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
     "led elsewhere": (FlowChanges((PORT,)), TO_OLD, 1),
     "first of two on a port": (FlowChanges((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
     "second of two on a port": (FlowChanges((PORT._replace(address=CLIENT), PORT)), TO_OLD, 1),
@@ -121,7 +121,9 @@ def test_an_outdated_connection_is_deleted_once_whichever_dumps_have_it(link, ca
 def test_a_connection_is_deleted_by_family_tuple_id_and_zone(link):
     named = attribute(12, b"\0\0\0\7") + attribute(18, b"\0\5")
     link.listed = [connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), named + attribute(3, bytes(4)), 10)]
-    Conntrack().forget(FlowChanges(given_up=frozenset({WEB6})), raising(AssertionError("no address matters")))
+    Conntrack().forget(
+        FlowChanges(released_ips=frozenset({WEB6})), raising(AssertionError("no address matters"))
+    )
     assert link.changes == [message(DELETE, 10, nested(1, way(WEB6, CLIENT6)) + named)]
 
 

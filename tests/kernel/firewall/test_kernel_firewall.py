@@ -338,8 +338,8 @@ def test_other_vxlan_traffic_is_left_alone_and_our_own_machine_cannot_inject(sit
 def test_a_machine_of_the_lan_cannot_send_with_a_container_s_address(site, family):
     """Nothing in the kernel keeps an IPv6 packet back for where it came from, and for IPv4 only strict rp_filter."""
     s = site(family)
-    (card,) = s.host.json("ip", "-j", "link", "show", "dev", "u0")
-    to = bytes.fromhex(card["address"].replace(":", ""))
+    (nic,) = s.host.json("ip", "-j", "link", "show", "dev", "u0")
+    to = bytes.fromhex(nic["address"].replace(":", ""))
 
     def listening():
         sock = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6, socket.SOCK_DGRAM)

@@ -95,8 +95,8 @@ def test_any_change_of_the_rules_shows_and_is_put_right(host, change):
 def test_a_change_that_comes_while_the_tables_are_made_shows_too(host, monkeypatch):
     run = nfttool.run
 
-    def and_somebody_else(echoes, arguments, text=""):
-        done = run(echoes, arguments, text)
+    def and_somebody_else(own_events, arguments, text=""):
+        done = run(own_events, arguments, text)
         if "seal_" in text:
             host.run("nft", "insert rule inet meshd m_input drop")
         return done
@@ -163,12 +163,14 @@ def test_what_another_cluster_publishes_and_its_vxlan_port_are_told_by_its_table
     host.call(host.firewall.set, TEXT, ELEMENTS)
     other = Firewall(OwnEvents(), "meshd-8472")
     host.opened.append(other)
-    assert set(host.call(other.elsewhere)) == {
+    assert set(host.call(other.ports_of_other_clusters)) == {
         ForeignPort("meshd", 17, (4, 6), None, 4789), ForeignPort("meshd", 6, (4,), None, 8080),
     }  # fmt: skip
-    assert host.call(host.firewall.elsewhere) == []
+    assert host.call(host.firewall.ports_of_other_clusters) == []
     host.run("nft", "add table inet meshd-8472")
-    assert host.call(host.firewall.elsewhere) == [ForeignPort("meshd-8472", 17, (4, 6), None, 8472)]
+    assert host.call(host.firewall.ports_of_other_clusters) == [
+        ForeignPort("meshd-8472", 17, (4, 6), None, 8472)
+    ]
 
 
 def test_a_flushed_ruleset_shows_as_no_table(host):
@@ -287,8 +289,8 @@ def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
 def test_the_sets_of_an_earlier_version_are_read_by_their_names_without_prefix(host):
     old = script(SMALL, ELEMENTS).replace(" m_", " ")
     host.run("nft", "-f", "-", input=old + old.replace("meshd", "meshd-1"))
-    assert host.call(host.firewall.held) == ELEMENTS
-    assert ForeignPort("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.elsewhere)
+    assert host.call(host.firewall.read_elements) == ELEMENTS
+    assert ForeignPort("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.ports_of_other_clusters)
 
 
 def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):
@@ -352,10 +354,10 @@ def test_many_elements_are_several_messages_and_all_there(host):
 
 
 def test_a_socket_of_ours_is_known_by_its_port(host):
-    echoes = OwnEvents()
-    firewall = Firewall(echoes)
+    own_events = OwnEvents()
+    firewall = Firewall(own_events)
     host.call(firewall.socket.generation)
-    assert echoes.is_port(firewall.socket.link().port_id)
+    assert own_events.is_port(firewall.socket.link().port_id)
     firewall.close()
 
 
@@ -427,7 +429,9 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
         delete map inet meshd-1 m_everywhere4
         table bridge meshd-2; table inet meshd_names; table inet meshd-3; table inet not-meshd; table inet other
     """)  # fmt: skip
-    assert sorted(host.call(host.firewall.elsewhere), key=lambda one: (one.table, one.port)) == [
+    assert sorted(
+        host.call(host.firewall.ports_of_other_clusters), key=lambda one: (one.table, one.port)
+    ) == [
         ForeignPort("meshd-1", 17, (4, 6), None, 1),
         ForeignPort("meshd-1", 6, (4,), FIRST, 80),
         ForeignPort("meshd-1", 17, (6,), bytes(16), 81),
@@ -437,14 +441,18 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
     ]
     monkeypatch.setattr(nftelements, "dump_request", raising(refusal(errno.ENOBUFS)))
     with pytest.raises(KernelError, match="ENOBUFS"):
-        host.call(host.firewall.elsewhere)
+        host.call(host.firewall.ports_of_other_clusters)
 
 
 def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_an_error(monkeypatch):
     firewall = Firewall(OwnEvents())
     no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
     firewall.change(MEMBERS, {})
-    assert (firewall.socket.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
+    assert (firewall.socket.generation(), firewall.current(), firewall.ports_of_other_clusters()) == (
+        None,
+        ("", {}),
+        [],
+    )
     no_sockets(monkeypatch, errno.EMFILE)
     with pytest.raises(KernelError, match="Too many open files"):
         firewall.current()

@@ -115,7 +115,7 @@ def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored
     netns.run("nft", "-f", "-", input=saved)
     # The tables that drop packets must be right even before the daemon starts.
     assert netns.call(start().held) == examples(SETS)
-    assert netns.call(start().sibling(POLICY.name, POLICY.sets).held) == examples(POLICY.sets)
+    assert netns.call(start().sibling(POLICY.name, POLICY.sets).read_elements) == examples(POLICY.sets)
     converge(netns, start())
     assert_exact(netns, start())
 
@@ -125,14 +125,14 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
     netns, start, monkeypatch, release
 ):
     nfts.use(monkeypatch, release)
-    monkeypatch.setattr(Firewall, "_correct", lambda *_: None)
+    monkeypatch.setattr(Firewall, "_rewrite_wrong_sets", lambda *_: None)
     netns.call(start().set, TEXT, examples(SETS))
     assert netns.call(start().held) == examples(SETS)
     # Also fill the sets that rules fill, because their elements are carried over when the rules change.
     filled = {name: spec._replace(learned=False) for name, spec in POLICY.sets.items()}
     policy = start().sibling(POLICY.name, filled)
     netns.call(policy.set, POLICY.text(policy.table), examples(filled))
-    assert netns.call(policy.held) == examples(filled)
+    assert netns.call(policy.read_elements) == examples(filled)
 
 
 @pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
@@ -158,7 +158,7 @@ def test_elements_that_nft_stores_wrongly_are_corrected(netns, start, monkeypatc
     nfts.use_faulty(monkeypatch, tmp_path, FAULTS[fault])
     policy, wanted = start().sibling(POLICY.name, POLICY.sets), examples(POLICY.sets)
     netns.call(policy.set, POLICY.text(policy.table), wanted)
-    assert netns.call(policy.held) == wanted
+    assert netns.call(policy.read_elements) == wanted
     assert flushed, "the fault must have had an effect"
 
 

@@ -19,10 +19,10 @@ def program(tmp_path, monkeypatch):
 
 def test_nft_gets_arguments_and_script_and_its_process_is_known_as_ours(program):
     program.write_text('#!/bin/sh\nread line; echo $$ "$@" $line; echo warning >&2')
-    echoes = OwnEvents()
-    pid, *said = nfttool.run(echoes, ["-f", "-"], "script\n").split()
+    own_events = OwnEvents()
+    pid, *said = nfttool.run(own_events, ["-f", "-"], "script\n").split()
     assert said == ["-f", "-", "script"]
-    assert echoes.is_port(int(pid))
+    assert own_events.is_port(int(pid))
 
 
 def test_nft_is_found_where_the_path_lacks_sbin(program):

@@ -312,10 +312,10 @@ def test_a_refused_change_is_reported_and_tried_again(host, monkeypatch):
     load(host, f"table ip filter {{ chain FORWARD {{ {SHUT} }}; chain INPUT {{ {INPUT} drop; }}; }}")
     run = nfttool.run
 
-    def read_only(echoes, arguments, script="", **more):
+    def read_only(own_events, arguments, script="", **more):
         if script:
             raise refusal(errno.ENOMEM)
-        return run(echoes, arguments, **more)
+        return run(own_events, arguments, **more)
 
     with monkeypatch.context() as patch:
         patch.setattr(nfttool, "run", read_only)

@@ -60,7 +60,7 @@ def test_the_tables_of_a_former_vxlan_port_are_deleted_and_another_clusters_stay
     firewall = start(after)
     netns.call(firewall.set, rules(after), OURS)
     assert tables(netns) == {names.table(port) + end for port in (after, 5000) for end in ("", "_policy")}
-    assert {one.table for one in netns.call(firewall.elsewhere)} == {"meshd-5000"}
+    assert {one.table for one in netns.call(firewall.ports_of_other_clusters)} == {"meshd-5000"}
     assert netns.call(start(after).current, rules(after)) == (rules(after), OURS)
 
 

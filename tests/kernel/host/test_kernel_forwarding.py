@@ -98,7 +98,7 @@ def test_the_installer_keeps_addresses_of_a_router_that_is_no_way_out(addressed)
 def test_a_card_with_such_an_address_needs_a_bridge_that_hears_the_router(addressed):
     def advertised():
         with Namespace() as namespace:
-            return namespace.bridging.device_configuration(namespace.bridging.card(DEVICE).index).advertised
+            return namespace.bridging.device_configuration(namespace.bridging.nic(DEVICE).index).advertised
 
     assert addressed.netns.call(advertised)
 

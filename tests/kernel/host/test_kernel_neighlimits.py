@@ -18,7 +18,7 @@ def test_the_limits_are_what_sysctl_says(family, tree):
         pytest.skip(tree)
     with Namespace() as namespace:
         limit = namespace.neighbour_limits()[family]
-    assert limit.most == int(proc.read_text())
+    assert limit.maximum == int(proc.read_text())
     assert limit.refused >= 0
 
 

@@ -12,7 +12,7 @@ import types
 import pytest
 import trio
 
-from meshd.hosts.checksums import OFFLOAD_PORT, answered
+from meshd.hosts.checksums import OFFLOAD_PORT, is_answered
 from meshd.kernel.devices import linkdump
 from meshd.kernel.host import offload as module
 from meshd.kernel.host.offload import CHECKSUMS, Device
@@ -52,7 +52,7 @@ def test_a_daemon_out_of_descriptors_reads_them_all_the_same_and_tries_no_way(ho
     async def tried():
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
         try:
-            return host.kernel.offload(["eth0"]), await answered(loopback, loopback, offload=True)
+            return host.kernel.offload(["eth0"]), await is_answered(loopback, loopback, offload=True)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -73,7 +73,7 @@ def test_the_packet_that_is_compared_with_leaves_the_card_nothing_to_compute(mak
         tap.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
         tap.settimeout(5)
         for offload in (True, False):
-            assert one.call(trio.run, answered, source, target, offload)
+            assert one.call(trio.run, is_answered, source, target, offload)
             assert left_to_the_card(tap) == offload
 
 
@@ -101,9 +101,9 @@ def test_a_bridge_stands_on_its_card_and_not_on_containers_ports(host):
     for port in ("card", "eth0"):
         host.run("ip", "link", "set", port, "master", "br0")
     host.run("ip", "addr", "add", "192.0.2.10/24", "dev", "br0")
-    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.10"), "6d657368").cards == ("br0", "card")
+    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.10"), "6d657368").nics == ("br0", "card")
     host.run("ip", "addr", "add", "192.0.2.11/24", "dev", "eth0")
-    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.11"), "6d657368").cards == ("eth0",)
+    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.11"), "6d657368").nics == ("eth0",)
 
 
 def test_below_a_device_are_its_ports_and_its_parent_in_this_namespace():

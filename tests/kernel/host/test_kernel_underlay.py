@@ -12,7 +12,7 @@ from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses
 from meshd.model import Address
 from meshd.plan.host.ownaddress import AddressCriteria
-from tests.kernel.inplace import card
+from tests.kernel.inplace import nic
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import ALIAS, MARK, ip
 
@@ -134,23 +134,23 @@ def test_no_better_route_moves_a_host_that_has_its_address(host):
     route(host, "default", "via", "192.0.2.1", "metric", "100")
     route(host, "default", "via", "198.51.100.1", "metric", "50")
     for seeds in ([], ["203.0.113.1"], ["198.51.100.1"]):
-        assert underlay(host, seeds=seeds, before="192.0.2.10", card="eth0").address == "192.0.2.10"
+        assert underlay(host, seeds=seeds, before="192.0.2.10", nic="eth0").address == "192.0.2.10"
 
 
 def test_a_lost_address_is_replaced_by_another_of_its_card_alone(host):
     route(host, "default", "via", "198.51.100.1")
     host.run("ip", "addr", "del", "192.0.2.10/24", "dev", "eth0")
     with pytest.raises(ConfigError, match="eth0 no longer has an IPv4 address"):
-        underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", card="eth0")
+        underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", nic="eth0")
     host.run("ip", "addr", "add", "192.0.2.33/24", "dev", "eth0")
-    assert underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", card="eth0").address == "192.0.2.33"
+    assert underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", nic="eth0").address == "192.0.2.33"
 
 
 def test_a_card_that_went_into_a_bridge_has_its_address_there(host):
     ip_batch(host, "link add br0 type bridge", "link set br0 up", "link set eth0 master br0")
     host.run("ip", "addr", "del", "192.0.2.10/24", "dev", "eth0")
     host.run("ip", "addr", "add", "192.0.2.44/24", "dev", "br0")
-    assert underlay(host, before="192.0.2.10", card="eth0").address == "192.0.2.44"
+    assert underlay(host, before="192.0.2.10", nic="eth0").address == "192.0.2.44"
     assert underlay(host, bind="eth0").address == "192.0.2.44"
 
 
@@ -161,7 +161,7 @@ def test_a_named_card_has_the_address_whatever_it_is(host):
     assert underlay(host, bind="eth1", seeds=["192.0.2.7"], family=4).address == "198.51.100.10"
     host.run("ip", "addr", "add", "203.0.113.5/24", "dev", "eth1")
     assert underlay(host, bind="eth1", seeds=["203.0.113.1"]).address == "203.0.113.5"
-    assert underlay(host, bind="eth1", before="192.0.2.10", card="eth0").address == "198.51.100.10"
+    assert underlay(host, bind="eth1", before="192.0.2.10", nic="eth0").address == "198.51.100.10"
     host.run("ip", "link", "property", "add", "dev", "eth1", "altname", "enp3s0")
     assert underlay(host, bind="enp3s0").address == "198.51.100.10"
 
@@ -298,10 +298,10 @@ def test_addresses_lead_outward_unless_their_device_is_ours_or_has_only_containe
         *(f"addr add 10.{n}.0.1/24 dev {name}" for n, name in enumerate(holders)),
         f"link set ours alias {ALIAS}\nlink set lan alias {ALIAS}:lan",
     )
-    for wanted in (AddressCriteria("p", card="eth0"), AddressCriteria(before=ip("10.5.0.1"), card="p")):
+    for wanted in (AddressCriteria("p", nic="eth0"), AddressCriteria(before=ip("10.5.0.1"), nic="p")):
         held = read_underlay(here.link, wanted, MARK).held
-        assert {each.card for each in held if each.outward} == {"lan", "eth0"}
-        assert [(each.card, each.ip, each.prefix) for each in held if each.here] == [
+        assert {each.nic for each in held if each.outward} == {"lan", "eth0"}
+        assert [(each.nic, each.ip, each.prefix) for each in held if each.here] == [
             ("lan", ip("10.5.0.1"), 24)
         ]
 
@@ -321,7 +321,7 @@ def test_which_addresses_are_told_and_which_of_them_last(here, monkeypatch):
 
 def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(here):
     here.ip(
-        *(card(f"eth{n}", 5 + n, f"mtu {1300 + n}") for n in range(3)),
+        *(nic(f"eth{n}", 5 + n, f"mtu {1300 + n}") for n in range(3)),
         "addr add 10.1.0.1 dev lo\naddr add fd01::1 dev lo nodad\naddr add 10.2.0.1/24 dev eth0",
         "route add default nexthop dev eth2 nexthop dev eth1\nroute add ::/0 dev eth2",
         "route add ::/0 dev eth0 metric 2000\nroute add fd09::/48 dev eth1",
@@ -329,7 +329,7 @@ def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(h
     found = [
         read_underlay(here.link, AddressCriteria(bind), MARK) for bind in ("10.1.0.1", "fd01::1", "10.2.0.1")
     ]
-    assert [(each.mtu, each.cards) for each in found] == [
+    assert [(each.mtu, each.nics) for each in found] == [
         (1301, ("eth2", "eth1")),
         (1300, ("eth2", "eth0")),
         (1300, ("eth0",)),
@@ -339,7 +339,7 @@ def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(h
 def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
     here.sysctl("ipv4/nexthop_compat_mode", 0)  # so a route by a nexthop object names no device
     here.ip(
-        card("eth0", 5),
+        nic("eth0", 5),
         f"link set far5 alias {ALIAS}\nlink set lo up\naddr add 10.9.0.1 dev eth0",
         *(
             f"route add {to} dev eth0"
@@ -359,7 +359,7 @@ def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
 
 def test_a_source_is_asked_for_by_the_named_card_and_there_is_none_towards_the_host_itself(here):
     here.ip(
-        card("eth0", 5),
+        nic("eth0", 5),
         "link set lo up\naddr add 10.1.0.1/24 dev far5\naddr add fd01::1/64 dev far5 nodad",
         "addr add 10.2.0.1/24 dev eth0\naddr add 10.3.0.1/24 dev eth0",
         "route add 10.9.0.0/16 via 10.1.0.9\nroute add 10.9.0.0/16 via 10.3.0.9 metric 5",

@@ -41,9 +41,9 @@ def test_messages_are_walked_over_their_padding_up_to_a_broken_one(rest):
     ],
 )
 def test_messages_are_alike_where_length_type_and_flags_are(last, length):
-    assert frames.alike(frames.request(28, 0, b"same") * 3 + last) == length
+    assert frames.uniform_length(frames.request(28, 0, b"same") * 3 + last) == length
 
 
 @pytest.mark.parametrize("chunk", [b"", bytes(15), bytes(32)])
 def test_what_holds_no_message_is_not_alike(chunk):
-    assert frames.alike(chunk) == 0
+    assert frames.uniform_length(chunk) == 0

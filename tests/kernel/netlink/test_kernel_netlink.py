@@ -74,7 +74,7 @@ def test_answers_come_in_the_order_of_the_requests(link, index):
 
 
 def test_sequence_numbers_begin_anew_where_they_end(link, index):
-    link._next = (1 << 32) - 2
+    link._next_sequence = (1 << 32) - 2
     assert link.transact(puts(range(5), index)) == [None] * 5
 
 

@@ -74,7 +74,7 @@ def test_bursts_that_overrun_the_buffer_cost_one_dump_a_second_and_nothing_stays
             bytes([2] * 6),
             1450,
         )
-        with Watch(namespace._echoes, receive_bytes=1 << 16) as watch:
+        with Watch(namespace._own_events, receive_bytes=1 << 16) as watch:
             events = Tee(watch)
             reconciler = Reconciler(
                 counting,

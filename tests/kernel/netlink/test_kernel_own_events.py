@@ -12,94 +12,94 @@ MACS = [b"\x02\0\0\0" + n.to_bytes(2, "big") for n in range(6)]
 
 
 @pytest.fixture
-def echoes():
-    echoes = OwnEvents()
-    echoes.listens = True
-    return echoes
+def own_events():
+    own_events = OwnEvents()
+    own_events.has_listener = True
+    return own_events
 
 
-def taken(echoes, *notes):
-    return [echoes.take_row(note) for note in notes]
+def taken(own_events, *notes):
+    return [own_events.take_entry(note) for note in notes]
 
 
-def test_a_row_is_ours_once_and_only_as_it_was_written(echoes):
+def test_a_row_is_ours_once_and_only_as_it_was_written(own_events):
     note = ("self", True, 7, MACS[0], 100)
-    echoes.row(note)
+    own_events.expect_entry(note)
     others = [
         ("master", *note[1:]),
         ("self", False, *note[2:]),
         ("self", True, 8, *note[3:]),
         (*note[:4], 101),
     ]
-    assert taken(echoes, *others, (*note[:3], MACS[1], 100)) == [False] * 5
-    assert taken(echoes, note, note) == [True, False]
+    assert taken(own_events, *others, (*note[:3], MACS[1], 100)) == [False] * 5
+    assert taken(own_events, note, note) == [True, False]
 
 
-def test_two_versions_of_a_row_written_before_either_is_told_are_both_ours(echoes):
-    echoes.run("self", True, 7, MACS, 100)
-    echoes.run("self", True, 7, MACS, 101)
+def test_two_versions_of_a_row_written_before_either_is_told_are_both_ours(own_events):
+    own_events.run("self", True, 7, MACS, 100)
+    own_events.run("self", True, 7, MACS, 101)
     notes = [("self", True, 7, mac, lead) for lead in (100, 101) for mac in MACS]
-    assert taken(echoes, *notes) == [True] * len(notes)
+    assert taken(own_events, *notes) == [True] * len(notes)
 
 
-def test_rows_that_lead_to_several_are_each_ours_as_it_leads(echoes):
+def test_rows_that_lead_to_several_are_each_ours_as_it_leads(own_events):
     leads = [100, 101, 100, 102, 101, 100]
-    echoes.runs("self", True, 7, MACS, leads)
-    assert taken(echoes, *(("self", True, 7, mac, 103) for mac in MACS)) == [False] * 6
+    own_events.expect_run("self", True, 7, MACS, leads)
+    assert taken(own_events, *(("self", True, 7, mac, 103) for mac in MACS)) == [False] * 6
     assert (
-        taken(echoes, *(("self", True, 7, mac, lead) for mac, lead in zip(MACS, leads, strict=True)))
+        taken(own_events, *(("self", True, 7, mac, lead) for mac, lead in zip(MACS, leads, strict=True)))
         == [True] * 6
     )
 
 
-def test_nothing_is_noted_where_nobody_listens_nor_kept_once_events_were_lost(echoes):
+def test_nothing_is_noted_where_nobody_listens_nor_kept_once_events_were_lost(own_events):
     note = ("neigh", False, 7, bytes([10, 0, 0, 1]), None)
-    echoes.row(note)
-    echoes.forget()
-    echoes.listens = False
-    echoes.rows([note])
-    echoes.runs("self", True, 7, MACS[:1], [100])
-    assert taken(echoes, note, ("self", True, 7, MACS[0], 100)) == [False, False]
+    own_events.expect_entry(note)
+    own_events.forget()
+    own_events.has_listener = False
+    own_events.rows([note])
+    own_events.expect_run("self", True, 7, MACS[:1], [100])
+    assert taken(own_events, note, ("self", True, 7, MACS[0], 100)) == [False, False]
 
 
 def test_notes_that_no_event_crosses_off_are_dropped_at_a_limit_and_crossed_off_ones_do_not_count(
-    echoes, monkeypatch
+    own_events, monkeypatch
 ):
     monkeypatch.setattr(module, "ECHOES_MAX", 4)
     notes = [("self", True, 7, mac, 100) for mac in MACS]
     for note in notes:
-        echoes.row(note)
-        assert echoes.take_row(note)
+        own_events.expect_entry(note)
+        assert own_events.take_entry(note)
     for note in notes:
-        echoes.row(note)
-    assert taken(echoes, *notes) == [False] * 4 + [True] * 2
+        own_events.expect_entry(note)
+    assert taken(own_events, *notes) == [False] * 4 + [True] * 2
 
 
 def test_what_devices_that_are_gone_left_behind_is_no_memory(monkeypatch):
     monkeypatch.setattr(module, "_SORTS_MAX", 4)
-    echoes = OwnEvents()
-    echoes.listens = True
+    own_events = OwnEvents()
+    own_events.has_listener = True
     kept = ("self", True, 1, MACS[0], 100)
-    echoes.row(kept)
+    own_events.expect_entry(kept)
     for index in range(2, 50):
         note = ("self", True, index, MACS[0], 100)
-        echoes.row(note)
-        assert echoes.take_row(note)
-    assert len(echoes._rows) <= 4
-    assert echoes.take_row(kept)
+        own_events.expect_entry(note)
+        assert own_events.take_entry(note)
+    assert len(own_events._rows) <= 4
+    assert own_events.take_entry(kept)
 
 
 def test_devices_that_nothing_was_ever_told_of_are_no_memory(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(module, "_DEVICES_MAX", 4)
-    echoes = OwnEvents()
-    echoes.listens = True
+    own_events = OwnEvents()
+    own_events.has_listener = True
     for number in range(50):
-        echoes.device(f"mh{number}", None)
+        own_events.device(f"mh{number}", None)
         now[0] += 1.0
-    assert len(echoes._devices) <= 8
-    assert echoes.take_device("mh49", None)
+    assert len(own_events._devices) <= 8
+    assert own_events.take_device("mh49", None)
 
 
 @pytest.fixture
@@ -115,62 +115,70 @@ WITH_MAC = Link("mo0", "bridge", "", 1400, mac=MACS[0])
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(("final", "states"), [(UP, [None, DOWN, WITH_MAC]), (None, [UP, DOWN, None])])
-def test_a_devices_events_are_ours_until_it_is_as_noted(echoes, final, states):
-    echoes.device("mo0", final)
-    assert (echoes.take_device("mo1", UP), echoes.leaving("mo1")) == (False, False)
+def test_a_devices_events_are_ours_until_it_is_as_noted(own_events, final, states):
+    own_events.device("mo0", final)
+    assert (own_events.take_device("mo1", UP), own_events.is_deleting("mo1")) == (False, False)
     for state in states:
-        assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", state)) == (
+        assert (
+            own_events.expected(),
+            own_events.is_deleting("mo0"),
+            own_events.take_device("mo0", state),
+        ) == (
             True,
             final is None,
             True,
         )
-    assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", final)) == (False,) * 3
+    assert (own_events.expected(), own_events.is_deleting("mo0"), own_events.take_device("mo0", final)) == (
+        False,
+    ) * 3
 
 
-def test_a_devices_note_ends_after_two_seconds(echoes, clock):
-    echoes.device("mo0", None)
+def test_a_devices_note_ends_after_two_seconds(own_events, clock):
+    own_events.device("mo0", None)
     for clock.now, ours in ((102.0, True), (102.1, False)):
-        assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", UP)) == (ours,) * 3
-    echoes.device("mo1", None)
-    assert (echoes.take_device("mo1", None), echoes.expected()) == (True, False)
-    echoes.at_work = True
-    assert echoes.expected()
+        assert (own_events.expected(), own_events.is_deleting("mo0"), own_events.take_device("mo0", UP)) == (
+            ours,
+        ) * 3
+    own_events.device("mo1", None)
+    assert (own_events.take_device("mo1", None), own_events.expected()) == (True, False)
+    own_events.is_applying = True
+    assert own_events.expected()
 
 
 @pytest.mark.usefixtures("clock")
-def test_devices_are_noted_however_many_until_events_are_lost_or_nobody_listens(echoes):
+def test_devices_are_noted_however_many_until_events_are_lost_or_nobody_listens(own_events):
     for number in range(1100):
-        echoes.device(f"mo{number}", None)
-    assert echoes.leaving("mo0")
-    echoes.forget()
-    echoes.listens = False
-    echoes.device("mo1", None)
-    echoes.run("self", True, 7, MACS, 100)
-    assert (echoes.expected(), echoes.take_row(("self", True, 7, MACS[0], 100))) == (False, False)
+        own_events.device(f"mo{number}", None)
+    assert own_events.is_deleting("mo0")
+    own_events.forget()
+    own_events.has_listener = False
+    own_events.device("mo1", None)
+    own_events.run("self", True, 7, MACS, 100)
+    assert (own_events.expected(), own_events.take_entry(("self", True, 7, MACS[0], 100))) == (False, False)
 
 
-def test_a_row_that_is_noted_twice_or_crossed_off_takes_no_room(echoes, monkeypatch):
+def test_a_row_that_is_noted_twice_or_crossed_off_takes_no_room(own_events, monkeypatch):
     monkeypatch.setattr(module, "ECHOES_MAX", 3)
     kept, *others = [("self", True, 7, mac, 100) for mac in MACS]
-    echoes.rows([kept])
+    own_events.rows([kept])
     for note in others:
-        echoes.rows([note, note])
-        assert echoes.take_row(note)
-    assert echoes.take_row(kept)
+        own_events.rows([note, note])
+        assert own_events.take_entry(note)
+    assert own_events.take_entry(kept)
 
 
-def test_our_sockets_stay_ours_and_of_processes_the_last_eight(echoes):
-    echoes.port(1)
+def test_our_sockets_stay_ours_and_of_processes_the_last_eight(own_events):
+    own_events.port(1)
     for process_id in range(10, 20):
-        echoes.child(process_id)
-    assert [*filter(echoes.is_port, range(30))] == [1, *range(12, 20)]
+        own_events.register_child(process_id)
+    assert [*filter(own_events.is_port, range(30))] == [1, *range(12, 20)]
 
 
-def test_a_devices_events_are_skipped_only_while_it_is_filled(echoes):
+def test_a_devices_events_are_skipped_only_while_it_is_filled(own_events):
     filled = []
-    with echoes.filling(7):
-        echoes.fill = filled.append
-    with echoes.filling(0), pytest.raises(KeyError), echoes.filling(8):
+    with own_events.filling(7):
+        own_events.fill = filled.append
+    with own_events.filling(0), pytest.raises(KeyError), own_events.filling(8):
         raise KeyError
     assert filled == [8, 0]
 
@@ -186,9 +194,9 @@ def test_notes_that_are_still_needed_are_not_walked_for_each_new_one(monkeypatch
 
     monkeypatch.setattr(module, "_SORTS_MAX", 4)
     monkeypatch.setattr(module, "_DEVICES_MAX", 4)
-    echoes = OwnEvents()
-    echoes.listens = True
+    own_events = OwnEvents()
+    own_events.has_listener = True
     for name in (Counted("first"), *map(str, range(200))):
-        echoes.device(name, None)
-        echoes.run(name, True, 7, MACS, None)
+        own_events.device(name, None)
+        own_events.run(name, True, 7, MACS, None)
     assert len(visits) < 50

@@ -116,9 +116,11 @@ def observe(host, grant, *, own=False):
 
 def test_what_is_told_of_a_grant_of_ours_is_not_read_before_the_grant_is_done(host, monkeypatch):
     """Else the loop's thread reads while the worker works, and Python lets only one of them run."""
-    echoes, read_at_work = host.kernel._echoes, []
+    own_events, read_at_work = host.kernel._own_events, []
     read, apply = Watch._read, host.kernel._applier._apply
-    monkeypatch.setattr(Watch, "_read", lambda watch: read_at_work.append(echoes.at_work) or read(watch))
+    monkeypatch.setattr(
+        Watch, "_read", lambda watch: read_at_work.append(own_events.is_applying) or read(watch)
+    )
     monkeypatch.setattr("meshd.kernel.netlink.watch.EVENT_GATHER_S", 0.2)
     monkeypatch.setattr(host.kernel._applier, "_apply", lambda *told: (apply(*told), time.sleep(0.05))[0])
     port = element("ports", b"mh00000099")
@@ -283,13 +285,13 @@ def test_what_we_do_ourselves_is_not_told(host):
 
 
 def test_what_nft_does_for_us_is_ours_however_late_its_process_is_noted(host, monkeypatch):
-    noted = OwnEvents.child
+    noted = OwnEvents.register_child
 
-    def late(echoes, process_id):
+    def late(own_events, process_id):
         time.sleep(0.2)
-        noted(echoes, process_id)
+        noted(own_events, process_id)
 
-    monkeypatch.setattr(OwnEvents, "child", late)
+    monkeypatch.setattr(OwnEvents, "register_child", late)
     changed = kernel(0).firewall + "# changed\n"
     assert observe(host, lambda: host.kernel.apply([SetFirewall(changed)])) == []
 
@@ -371,8 +373,8 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
     ours = ("neigh", True, 7, bytes(4), None)
 
     async def main():
-        with Watch(host.kernel._echoes, receive_bytes=1 << 16) as watch:
-            host.kernel._echoes.row(ours)
+        with Watch(host.kernel._own_events, receive_bytes=1 << 16) as watch:
+            host.kernel._own_events.expect_entry(ours)
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
             lost = await overrun(watch)
             again = await until_sentinel(watch, lambda: host.run("ip", "link", "set", VXLAN, "mtu", "1300"))
@@ -381,7 +383,7 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
     lost, again = host.call(trio.run, main)
     assert Overrun() in lost
     assert len(lost) < 3000
-    assert not host.kernel._echoes.take_row(ours), "its event may be lost, and would hide somebody's"
+    assert not host.kernel._own_events.take_entry(ours), "its event may be lost, and would hide somebody's"
     assert [(event.what, event.name) for event in again] == [("link", VXLAN)]
 
 
@@ -393,7 +395,7 @@ def test_devices_whose_events_were_lost_are_known_after_an_overrun(host):
     new, row = names.bridge(b"new" * 5), "10.9.9.9 lladdr 02:00:00:00:00:09"
 
     async def main():
-        with Watch(host.kernel._echoes, receive_bytes=1 << 16) as watch:
+        with Watch(host.kernel._own_events, receive_bytes=1 << 16) as watch:
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
             host.run("ip", "link", "add", new, "type", "bridge")
             assert Overrun() in await overrun(watch)

@@ -76,7 +76,7 @@ def firewall(kind, table, more=None, by=0, subsystem=10):
 
 
 @pytest.fixture
-def echoes(here, monkeypatch):
+def own_events(here, monkeypatch):
     async def at_once(function, *args):  # a thread of trio's would stay in this namespace
         return function(*args)
 
@@ -93,8 +93,8 @@ def echoes(here, monkeypatch):
 
 
 @pytest.fixture
-def watch(echoes):
-    with Watch(echoes, own=True, port_id=US, table="meshd-7") as made:
+def watch(own_events):
+    with Watch(own_events, own=True, port_id=US, table="meshd-7") as made:
         yield made
 
 
@@ -186,7 +186,7 @@ def test_addresses_and_routes_of_both_families_are_heard(watch):
         ]
 
 
-def test_a_change_is_ours_once_for_its_note(watch, echoes):
+def test_a_change_is_ours_once_for_its_note(watch, own_events):
     notes = {
         fdb(dst=IP): ("self", True, 6, MAC, IP),
         fdb(nhid=9): ("self", True, 6, MAC, 9),
@@ -198,34 +198,34 @@ def test_a_change_is_ours_once_for_its_note(watch, echoes):
         address(DELADDR): ("addr", False, 5, IP, 24),
     }
     for said, note in notes.items():
-        echoes.row(note)
+        own_events.expect_entry(note)
         assert [event.mine for event in told(watch, said, said)] == [True, False], note
 
 
-def test_what_our_socket_did_is_ours_and_uses_its_note_up(watch, echoes):
+def test_what_our_socket_did_is_ours_and_uses_its_note_up(watch, own_events):
     ours = [address(by=US), route(by=US), neighbour(by=US), link("eth0", by=US)]
     assert [event.mine for event in told(watch, *ours)] == [True] * 4
-    echoes.rows([("addr", True, 5, IP, 24), ("neigh", True, 5, IP, None)])
+    own_events.rows([("addr", True, 5, IP, 24), ("neigh", True, 5, IP, None)])
     told(watch, *ours)
     assert [event.mine for event in told(watch, address(), neighbour())] == [False] * 2
 
 
-def test_what_goes_with_a_device_that_we_delete_is_ours_and_what_comes_is_not(watch, echoes):
-    echoes.device(BRIDGE, None)
+def test_what_goes_with_a_device_that_we_delete_is_ours_and_what_comes_is_not(watch, own_events):
+    own_events.device(BRIDGE, None)
     gone = [address(DELADDR), route(DELROUTE), neighbour(DELNEIGH)]
     assert [event.mine for event in told(watch, *gone, address(), route(), neighbour())] == [True] * 3 + [
         False
     ] * 3
 
 
-def test_a_device_is_ours_until_it_is_as_noted(watch, echoes):
+def test_a_device_is_ours_until_it_is_as_noted(watch, own_events):
     def shim(kind=NEWLINK, flags=0):
         return link("ms0", kind, flags=flags, more={18: frames.attribute(1, b"macvlan"), 5: 7, 10: master})
 
     for master, name in ((0, None), (5, BRIDGE)):  # noqa: B007 - the messages have it
-        echoes.device("ms0", Link("ms0", "macvlan", "", 0, master=name, parent="guest"))
+        own_events.device("ms0", Link("ms0", "macvlan", "", 0, master=name, parent="guest"))
         assert [event.mine for event in told(watch, shim(), shim(flags=1), shim())] == [True, True, False]
-    echoes.device("ms0", None)
+    own_events.device("ms0", None)
     assert [(event.gone, event.mine) for event in told(watch, shim(DELLINK), shim())] == [
         (True, True),
         (False, False),
@@ -269,16 +269,16 @@ def test_changes_to_our_tables_and_to_other_firewalls_rules_are_told_apart(watch
         assert told(watch, said, protocol=NETFILTER, group=7) == expected
 
 
-def test_the_daemons_watch_tells_only_what_others_did(echoes):
-    with Watch(echoes, port_id=US) as watch:
-        echoes.row(("addr", True, 5, IP, 24))
+def test_the_daemons_watch_tells_only_what_others_did(own_events):
+    with Watch(own_events, port_id=US) as watch:
+        own_events.expect_entry(("addr", True, 5, IP, 24))
         assert told(watch, address(by=US), address()) == [KernelEvent("address", 5, BRIDGE)]
         changes = (firewall(6, b"meshd", by=by) for by in (US, SOMEBODY))
         assert told(watch, *changes, protocol=NETFILTER, group=7) == [KernelEvent("firewall")]
 
 
 def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_rows_of_a_device_being_filled(
-    sockets, echoes
+    sockets, own_events
 ):
     learnt = {"state": REACHABLE, "flags": 0}
     dropped = [neighbour(by=US), neighbour(**learnt), route(protocol=4), route(DELROUTE, protocol=4)]
@@ -296,17 +296,17 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
         route(DELROUTE),
         address(),
     ]
-    with Watch(echoes, port_id=US):
+    with Watch(own_events, port_id=US):
         announce(*dropped)
-        with echoes.filling(6):
+        with own_events.filling(6):
             announce(fdb(), *dropped, *passed)
         announce(fdb())
         assert [sockets.opened[0].recv(1000) for _ in range(len(passed) + 1)] == [*passed, fdb()]
 
 
-def test_events_are_gathered_once_and_only_while_we_change_something(watch, echoes, monkeypatch):
+def test_events_are_gathered_once_and_only_while_we_change_something(watch, own_events, monkeypatch):
     monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
-    for echoes.at_work, delay in ((False, 0), (True, 0.005), (True, 0.005)):
+    for own_events.is_applying, delay in ((False, 0), (True, 0.005), (True, 0.005)):
         announce(*[address()] * 5)
         assert [at for _, at in timed(watch)] == [delay] * 5
 
@@ -317,10 +317,10 @@ def test_a_burst_is_read_in_turns_with_the_firewalls_events(watch):
     assert (len(events), events.index(KernelEvent("firewall"))) == (1001, 256)
 
 
-def test_after_a_loss_devices_are_read_anew_until_that_succeeds(here, sockets, watch, echoes):
-    here.link.transact([linkwrite.change(linkwrite.named("mv00000007"), 7)])
+def test_after_a_loss_devices_are_read_anew_until_that_succeeds(here, sockets, watch, own_events):
+    here.link.transact([linkwrite.change(linkwrite.name_attribute("mv00000007"), 7)])
     sockets.opened[0].recv(1 << 16)
-    echoes.row(("addr", True, 5, IP, 24))
+    own_events.expect_entry(("addr", True, 5, IP, 24))
     announce(address())
     sockets.script.append(OSError(errno.ENOBUFS, ""))
     sockets.refused[0] = errno.EMFILE
@@ -346,14 +346,14 @@ def test_another_error_of_the_socket_is_no_overrun(sockets, watch):
         told(watch, address())
 
 
-def test_a_watch_does_without_netfilter_and_leaves_nothing_open_however_it_ends(sockets, echoes):
+def test_a_watch_does_without_netfilter_and_leaves_nothing_open_however_it_ends(sockets, own_events):
     sockets.refused[NETFILTER] = errno.EMFILE
-    assert refusal(Watch, echoes) == (errno.EMFILE, "watching the kernel: Too many open files")
+    assert refusal(Watch, own_events) == (errno.EMFILE, "watching the kernel: Too many open files")
     sockets.refused[NETFILTER] = errno.EPROTONOSUPPORT
     sockets.script.append(OSError(errno.ENOMEM, ""))
-    assert refusal(Watch, echoes)[0] == errno.ENOMEM
+    assert refusal(Watch, own_events)[0] == errno.ENOMEM
     before = {*os.listdir("/proc/self/fd")}
-    with Watch(echoes, port_id=US) as watch:
+    with Watch(own_events, port_id=US) as watch:
         (sock,) = sockets.left_open()
         assert (sock.getblocking(), sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)) == (
             False,
@@ -361,4 +361,4 @@ def test_a_watch_does_without_netfilter_and_leaves_nothing_open_however_it_ends(
         )
         assert len(told(watch, address())) == 1
     assert {*os.listdir("/proc/self/fd")} <= before
-    assert (echoes.listens, echoes.fill) == (False, None)
+    assert (own_events.has_listener, own_events.fill) == (False, None)

@@ -74,8 +74,8 @@ def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     if run is not None:
         assert run.data == b"".join(rows.put_fdb(pairs, INDEX))
         assert run.macs == [key.mac for key in keys]
-        assert [*run.leads] in ([target.dst for target in targets], [])
-        assert run.leads or one_way
+        assert [*run.vteps] in ([target.dst for target in targets], [])
+        assert run.vteps or one_way
 
 
 @given(

@@ -57,8 +57,8 @@ class Keys:
 def keys(monkeypatch):
     """By the kind of the device."""
     made = {"wireguard": Keys(), "tun": Keys()}
-    monkeypatch.setattr(tunnel, "InKernel", lambda: made["wireguard"])
-    monkeypatch.setattr(tunnel, "InUserspace", lambda: made["tun"])
+    monkeypatch.setattr(tunnel, "KernelWireguard", lambda: made["wireguard"])
+    monkeypatch.setattr(tunnel, "UserspaceWireguard", lambda: made["tun"])
     return made
 
 

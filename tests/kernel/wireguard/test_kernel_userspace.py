@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from meshd.kernel.wireguard import userspace
-from meshd.plan.tunnel import Peer, SeenPeer
+from meshd.plan.tunnel import Peer, PeerState
 from tests.kernel.inplace import refusal
 from tests.kernel.layout import ip
 
-GO = userspace.InUserspace()
+GO = userspace.UserspaceWireguard()
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_a_change_is_one_request(answer, method, args, said):
 def test_a_long_answer_is_read_whole_and_what_it_leaves_out_is_empty(answer):
     keys = [number.to_bytes(32) for number in range(1000)]
     request = answer("".join(f"public_key={key.hex()}\n" for key in keys) + "errno=0\n\n")
-    assert GO.read("mw0") == (b"", 0, dict.fromkeys(keys, SeenPeer(b"", b"", 0, 0, float("inf"))))
+    assert GO.read("mw0") == (b"", 0, dict.fromkeys(keys, PeerState(b"", b"", 0, 0, float("inf"))))
     assert request.result(60) == "get=1\n\n"
 
 

@@ -12,7 +12,7 @@ from pyroute2.netlink.generic.wireguard import wgmsg
 
 from meshd.kernel.netlink import frames
 from meshd.kernel.wireguard import messages, userspace
-from meshd.plan.tunnel import Peer, SeenPeer
+from meshd.plan.tunnel import Peer, PeerState
 from tests.kernel.inplace import refusal
 
 FAMILY, NAME, SECRET = 0x1C, "mw01234567", bytes(range(32))
@@ -88,9 +88,9 @@ def test_what_the_kernel_tells_is_read():
     key, port, peers = messages.parse([first + more], now=lambda: 1030.0)
     assert (key, port) == (OTHER, 17947)
     assert peers == {
-        KEY: SeenPeer(INSIDE, V4.endpoint, 17947, 25, 30.0),
-        OTHER: SeenPeer(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
-        SECRET: SeenPeer(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
+        KEY: PeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
+        OTHER: PeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
+        SECRET: PeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
     }
 
 
@@ -116,8 +116,8 @@ def test_what_wireguard_go_tells_is_read():
     key, port, peers = userspace.parse(lines, now=lambda: 1030.0)
     assert (key.hex()[:8], port) == ("8f40c5ad", 17947)
     assert peers == {
-        KEY: SeenPeer(INSIDE, V4.endpoint, 17947, 25, 30.0),
-        OTHER: SeenPeer(b"", V6.endpoint, 17948, 0, userspace.NEVER),
+        KEY: PeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
+        OTHER: PeerState(b"", V6.endpoint, 17948, 0, userspace.NEVER),
     }
 
 
@@ -132,8 +132,8 @@ def test_a_peer_with_no_address_or_with_two_has_none_that_counts():
     two["attrs"][-1][1].extend(told(KEY, V6)["attrs"][-1][1])
     bare = {"attrs": [("WGPEER_A_PUBLIC_KEY", text(OTHER))]}
     assert messages.parse([encoded([("WGDEVICE_A_PEERS", [two, bare])])])[2] == {
-        KEY: SeenPeer(b"", V4.endpoint, 17947, 25, float("inf")),
-        OTHER: SeenPeer(b"", b"", 0, 0, float("inf")),
+        KEY: PeerState(b"", V4.endpoint, 17947, 25, float("inf")),
+        OTHER: PeerState(b"", b"", 0, 0, float("inf")),
     }
 
 
@@ -161,7 +161,7 @@ def test_one_socket_asks_for_the_family_once_and_sends_all_under_its_number(sock
     device = encoded([("WGDEVICE_A_PUBLIC_KEY", text(OTHER)), ("WGDEVICE_A_LISTEN_PORT", 7)])
     sockets.script += [known(1), acknowledged(2), acknowledged(3), acknowledged(4, errno.ENODEV)]
     sockets.script += [answer(5, UNUSED, device[16:]), answer(5, 3, bytes(4))]
-    kernel = messages.InKernel()
+    kernel = messages.KernelWireguard()
     kernel.set_device(NAME, SECRET, 7)
     kernel.put_peers(NAME, {KEY: V4})
     assert refusal(kernel.remove_peers, NAME, [KEY]) == (errno.ENODEV, "WireGuard: No such device")
@@ -181,11 +181,11 @@ def test_one_socket_asks_for_the_family_once_and_sends_all_under_its_number(sock
 
 def test_a_refusal_of_the_last_of_many_peers_is_an_error(sockets):
     sockets.script += [known(1), acknowledged(3, errno.ENOMEM)]
-    assert refusal(messages.InKernel().remove_peers, NAME, [KEY] * 257)[0] == errno.ENOMEM
+    assert refusal(messages.KernelWireguard().remove_peers, NAME, [KEY] * 257)[0] == errno.ENOMEM
 
 
 def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(sockets):
-    kernel = messages.InKernel()
+    kernel = messages.KernelWireguard()
     sockets.refused[16] = errno.EMFILE
     assert refusal(kernel.exists) == (errno.EMFILE, "opening a netlink socket: Too many open files")
     kernel.close()
@@ -196,7 +196,7 @@ def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(soc
 
 
 def test_the_family_is_looked_up_again_because_the_module_may_be_unloaded_or_reloaded(sockets):
-    kernel = messages.InKernel()
+    kernel = messages.KernelWireguard()
     sockets.script += [known(1), known(2), acknowledged(3), acknowledged(4, errno.ENOENT)]
     assert kernel.exists()
     kernel.set_device(NAME, SECRET, 7)
@@ -209,5 +209,5 @@ def test_a_peer_whose_addresses_go_on_in_the_next_message_is_read_whole():
         parts = ([key, *settings, begun], [key, allowed])
         chunks = [encoded([("WGDEVICE_A_PEERS", [{"attrs": part}])]) for part in parts]
         assert messages.parse(chunks, now=lambda: 1030.0)[2] == {
-            KEY: SeenPeer(address, V4.endpoint, 17947, 25, 30.0)
+            KEY: PeerState(address, V4.endpoint, 17947, 25, 30.0)
         }

@@ -25,7 +25,7 @@ def copy_disk(original, copy):
     copy.stop()
     reinstall(copy)
     shutil.copytree(original.dir / "state", copy.dir / "state", dirs_exist_ok=True)
-    daemon.give(copy.dir / "state")
+    daemon.chown_to_daemon(copy.dir / "state")
 
 
 def kill_and_forget(host, by):

@@ -16,7 +16,7 @@ Plug = Callable[[bool], None]
 
 
 @pytest.fixture
-def card(lab1: Lab) -> Iterator[Plug]:
+def nic(lab1: Lab) -> Iterator[Plug]:
     """A second card of host1 on the LAN: ``card(False)`` pulls it, ``card(True)`` puts one of that name back."""
     host = lab1.hosts[0]
 
@@ -46,7 +46,7 @@ def gone(host: Host, *words: str) -> Callable[[Attached], bool]:
 @pytest.mark.long
 @pytest.mark.remedy("parent-gone")
 def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_what_they_had(
-    lab1: Lab, new_network: NewNetwork, attach: Attach, card: Plug
+    lab1: Lab, new_network: NewNetwork, attach: Attach, nic: Plug
 ) -> None:
     host = lab1.hosts[0]
     before = links(host)
@@ -55,7 +55,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
     second = Attached(host, ns, host.json("attach", yard, "--netns", f"/run/netns/{ns}", "--name", "short"))
     shim = f"ms{first.devices}"
     assert ping(first.ns, GATEWAY).lost == 0
-    card(False)
+    nic(False)
     wait_for(
         "the endpoint is stale",
         25,
@@ -78,7 +78,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
     host.kill()
     host.start()
     wait_for("a restarted daemon knows it too", 25, lambda: gone(host, CARD)(first))
-    card(True)
+    nic(True)
     wait_for("the host's own device is back", 25, lambda: shim in links(host))
     wait_for("the reason is another", 25, lambda: gone(host, "and has reappeared")(first))
     again = host.json("attach", yard, "--netns", first.path, "--name", first.name)
@@ -102,7 +102,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
 
 
 def test_a_promiscuous_parent_is_warned_of_where_somebody_attaches(
-    lab1: Lab, new_network: NewNetwork, card: Plug
+    lab1: Lab, new_network: NewNetwork, nic: Plug
 ) -> None:
     host = lab1.hosts[0]
     yard = new_network(*YARD, "--parent", CARD)

@@ -40,8 +40,8 @@ def addresses(host: Host) -> dict[str, str]:
     return {member["name"]: member["address"] for member in host.get("members")}
 
 
-def sent(host: Host, card: str) -> int:
-    (link,) = json.loads(host.run("ip", "-j", "-s", "link", "show", card).stdout)
+def sent(host: Host, nic: str) -> int:
+    (link,) = json.loads(host.run("ip", "-j", "-s", "link", "show", nic).stdout)
     return int(link["stats64"]["tx"]["packets"])
 
 
@@ -83,7 +83,7 @@ def test_a_host_that_joins_by_a_private_network_sends_nothing_by_its_public_card
         host.wait_alive(2)
         assert addresses(host) == {"host1": private(first), "host2": private(second)}
     here, there = pair(lab)
-    before = {(host, card): sent(host, card) for host in lab.hosts for card in ("eth0", "eth1")}
+    before = {(host, nic): sent(host, nic) for host in lab.hosts for nic in ("eth0", "eth1")}
     no_ping_is_lost([(here, there), (there, here)], PINGS)
     for host in lab.hosts:
         assert sent(host, "eth1") - before[host, "eth1"] >= 2 * PINGS
@@ -135,8 +135,8 @@ def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(l
         f"host1 is at {private(first)}, on the network of eth1, but this host is at {second.address} (eth0)"
         in said()[0]
     )
-    card, command = printed(second, r"both networks; set \[gossip\] bind to (\w+), .* then: (.*)")
-    second.configure(gossip={"bind": card})
+    nic, command = printed(second, r"both networks; set \[gossip\] bind to (\w+), .* then: (.*)")
+    second.configure(gossip={"bind": nic})
     run(second, command)
     for host in lab.hosts:
         wait_for("it is there", 45, lambda host=host: addresses(host)["host2"] == private(second))

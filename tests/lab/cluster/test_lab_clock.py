@@ -55,7 +55,7 @@ def clock(lab2: Lab) -> Iterator[Clock]:
     def put(days: int) -> None:
         draft = file.with_name("clock.new")
         draft.write_text(f"{days}\n")
-        daemon.give(draft)
+        daemon.chown_to_daemon(draft)
         os.replace(draft, file)
 
     yield Clock(folder / "meshd", put)

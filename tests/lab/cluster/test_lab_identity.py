@@ -26,7 +26,7 @@ def empty(host: Host, like: Host | None = None) -> None:
     reinstall(host)
     if like is not None:
         shutil.copytree(like.dir / "state", state, dirs_exist_ok=True)
-    daemon.give(state)
+    daemon.chown_to_daemon(state)
 
 
 def attach(lab: Lab, host: Host, network: str, name: str, *flags: str) -> dict[str, Any]:

@@ -42,7 +42,7 @@ def beside(lab: Lab, host: Host) -> Host:
         (twin.dir / tree).mkdir(parents=True)
     twin.dir.chmod(0o755)
     (twin.dir / "run").chmod(0o755)
-    daemon.give(twin.dir)
+    daemon.chown_to_daemon(twin.dir)
     return twin
 
 

@@ -168,7 +168,7 @@ def test_a_user_sees_of_a_closed_home_what_is_needed_and_at_its_own_path(tmp_pat
     ]
     assert not private_paths.reachable(program)
     assert subprocess.run([*become, str(program)], capture_output=True, check=False).returncode != 0
-    shown = private_paths.words([home / "python", home / "packages"])
+    shown = private_paths.script_arguments([home / "python", home / "packages"])
     done = subprocess.run(
         [*alone, *shown, "--", *become, str(program)], capture_output=True, text=True, check=True
     )

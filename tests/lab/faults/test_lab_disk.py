@@ -44,7 +44,7 @@ def small(lab2: Lab, tmp_path: Path) -> Iterator[Host]:
     run(*host.typed("mount", device.strip(), place))  # the host's mounts are its own
     try:
         shutil.copytree(state, place / "state")
-        daemon.give(place)
+        daemon.chown_to_daemon(place)
         host.configure(host={"state_dir": str(place / "state")})
         host.start()
         yield host
@@ -63,7 +63,7 @@ def to_its_own_disk(lab: Lab, host: Host) -> None:
     if str(state_of(host)) in (host.dir / "etc" / "meshd.toml").read_text():
         shutil.rmtree(state)
         shutil.move(shutil.copytree(state_of(host), state.with_name("moving")), state)
-    daemon.give(state)
+    daemon.chown_to_daemon(state)
     host.configure(host={"state_dir": str(state)})
     host.start()
 

@@ -118,15 +118,15 @@ def test_a_command_on_the_lan_leaves_nothing(lab2: Lab, yard: str) -> None:
 @pytest.fixture
 def other_lan(lab2: Lab) -> Iterator[str]:
     """Another LAN with the same subnet and router, behind a second card of the first host; the card."""
-    host, ns, card = lab2.hosts[0], lab2.container("otherlan"), "eth1"
+    host, ns, nic = lab2.hosts[0], lab2.container("otherlan"), "eth1"
     wires.batch(ns, [
-        f"link add eth0 type veth peer name {card} netns {host.ns}",
+        f"link add eth0 type veth peer name {nic} netns {host.ns}",
         f"addr add {GATEWAY}/24 dev eth0",
         "link set eth0 up",
     ])  # fmt: skip
-    wires.ip("-n", host.ns, "link", "set", card, "up")
-    yield card
-    wires.ip("-n", host.ns, "link", "del", card)
+    wires.ip("-n", host.ns, "link", "set", nic, "up")
+    yield nic
+    wires.ip("-n", host.ns, "link", "del", nic)
 
 
 def test_two_lans_behind_two_cards_may_have_one_subnet(
@@ -134,7 +134,7 @@ def test_two_lans_behind_two_cards_may_have_one_subnet(
 ) -> None:
     host = lab2.hosts[0]
     same = ("--subnet", "192.0.2.0/24", "--gateway", GATEWAY, "--ip-range", "192.0.2.64/26")
-    names = [new_network("-d", "macvlan", *same, "--parent", card) for card in ("eth0", other_lan)]
+    names = [new_network("-d", "macvlan", *same, "--parent", nic) for nic in ("eth0", other_lan)]
     assert "overlaps network" in refused(host, "network", "create", "flat", *same)
     routers = []
     for end in [attach(host, name, "--ip", "192.0.2.99") for name in names]:

@@ -121,7 +121,7 @@ def test_ready_comes_last_and_the_watchdog_is_fed_until_a_kernel_call_hangs(
     nft, hangs, pid = tools / "nft", tools / "nft.hangs", tools / "nft.pid"
     nft.write_text(NFT)
     nft.chmod(0o755)
-    daemon.give(tools)
+    daemon.chown_to_daemon(tools)
     path = f"{tools}:/usr/sbin:/usr/bin:/sbin:/bin"
     host.begin(manager=Manager(environment={**manager.environment, "PATH": path}))
     lines = manager.until("READY=1")

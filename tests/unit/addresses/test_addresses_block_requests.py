@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses import answers
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -16,7 +16,7 @@ from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Versi
 from meshd.networks.grant_requests import GrantRequests
 from meshd.node.sync_status import ROLLED_BACK
 from meshd.state.addresses.grants import grant_item
-from meshd.state.addresses.singles import filed
+from meshd.state.addresses.singles import tombstone_index
 from tests.support.world import attach
 from tests.unit.addresses.owners import NET, V4, V6, at_once, blue, give
 
@@ -90,7 +90,9 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
 async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
     one, two, *_ = hosts
     one.alarms.suspend_allocation("x" * 300)
-    answer = await answer_for(one.features.addresses.ctx, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
+    answer = await grant_or_refuse(
+        one.features.addresses.ctx, two.me, BlockAsk(7, NET, 4, exact=False, start=0)
+    )
     assert answer == BlockAnswer(7, (), "host1 has stopped allocating addresses: ".ljust(200, "x"))
 
 
@@ -179,7 +181,7 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
     three.writer.on_disk = on_disk
     if meanwhile == "doubt ends":
         three.alarms.report(ROLLED_BACK("state lost"))
-    await answers.vouch(three, three.writer, three.peers, three.alarms, two.me, Hold((grant.id,)))
+    await answers.confirm_grants(three, three.writer, three.peers, three.alarms, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
 
@@ -196,7 +198,7 @@ async def taker(hosts, nursery):
 
 def confirm(taker, *hosts):
     for host in hosts:
-        taker.holds.heard(host.me, Held((taker.key,)))
+        taker.holds.note_confirmed(host.me, Held((taker.key,)))
 
 
 async def test_confirmers_get_a_moment_to_hear_of_a_grant_and_their_word_counts_at_once(
@@ -279,7 +281,9 @@ async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_eac
         keys.append(first.id)
         namings.add(naming.id)
     three.writer.on_disk = trio.lowlevel.checkpoint
-    await answers.vouch(three, three.writer, three.peers, three.alarms, two.me, Hold((b"?" * 16, *keys)))
+    await answers.confirm_grants(
+        three, three.writer, three.peers, three.alarms, two.me, Hold((b"?" * 16, *keys))
+    )
     ((_, (*along, word)),) = three.said
     assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
 
@@ -290,7 +294,7 @@ async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
     await detach(one.features.endpoints.ctx, found.id)
     ended, said = one.store.get(Kind.ENDPOINT, found.id), []
     one.peers.send = lambda to, messages: said.extend(messages)
-    network, place = filed(NET, ended.body.index)
+    network, place = tombstone_index(NET, ended.body.index)
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, network, 1, exact=True, start=place))
     assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
 
@@ -305,7 +309,7 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
     *along, ask = two.said[0][1]
     assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
     for host in confirmers:
-        two.holds.heard(host.me, Held(tuple(keys)))
+        two.holds.note_confirmed(host.me, Held(tuple(keys)))
     await wait_all_tasks_blocked()
     assert [sorted(item.id for item in batch) for batch in two.disk.batches] == [keys]
 

@@ -9,7 +9,7 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshd.addresses import answers
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.config import HOLD_RETRY_S
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -21,7 +21,7 @@ from meshd.networks.networks import create_network
 from meshd.node import Received
 from meshd.node.sync_status import ROLLED_BACK
 from meshd.state.addresses.grants import grant_id, grant_item
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.single import FACTS, ME, OTHER, PEER, cluster
@@ -150,7 +150,7 @@ async def test_a_grant_of_nobody_s_that_this_host_relies_on_is_asked_about_too(
     cluster, said, nursery, autojump_clock
 ):
     """By such a one the addresses of an index are given out one by one."""
-    apart = Grant(NET, 9, 1, singles_of(NET), OTHER, grant_id(GENESIS))
+    apart = Grant(NET, 9, 1, pseudo_network_id(NET), OTHER, grant_id(GENESIS))
     nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
     told(cluster, GENESIS, apart)
     await trio.sleep(2 * HOLD_RETRY_S)
@@ -238,7 +238,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
     async def give(*_):
         return answer
 
-    monkeypatch.setattr(answers, "answer_for", give)
+    monkeypatch.setattr(answers, "grant_or_refuse", give)
     await answers.answer(cluster.features.addresses.ctx, PEER, BlockAsk(7, NET, 1, exact=True, start=10))
     assert said == [(PEER, [News((ended[0],)), answer])]
 
@@ -333,7 +333,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
 
     giver.asks.confirmed = learnt
     before = giver.grants.owned(network.id, giver.me)
-    answer = await answer_for(
+    answer = await grant_or_refuse(
         giver.features.addresses.ctx,
         successors[0].me,
         BlockAsk(1, network.id, 4, exact=False, start=block.start),
@@ -364,5 +364,5 @@ async def test_space_given_twice_is_an_alarm_that_names_both_holders(cluster):
     (line,) = [line for line in health(cluster, cluster.features.hosts.mtu_watch) if "10.1.0.10" in line]
     assert line.startswith("10.1.0.10 to 10.1.0.11 of network blue: host 6f6f6f6f gave it to both ")
     assert {"h", "70707070"} <= set(line.replace(",", "").split())
-    found = [event for event in cluster.events.kept() if event["kind"] == "conflict"]
+    found = [event for event in cluster.events.recent() if event["kind"] == "conflict"]
     assert [(event["alarm"], set(event["hosts"])) for event in found] == [("quarantine", {"h", "70707070"})]

@@ -198,7 +198,9 @@ async def test_other_hosts_delete_the_flows_of_an_address_before_or_when_it_is_r
     db = await start(one, "db")
     forgotten = {two.me: [], idle.me: []}
     for host in (two, idle):
-        host.kernel.forget_connections = lambda changes, me=host.me: forgotten[me].extend(changes.given_up)
+        host.kernel.forget_connections = lambda changes, me=host.me: forgotten[me].extend(
+            changes.released_ips
+        )
     world.nursery, world.gossip = nursery, heard != "no tombstone"
     await detach(one.features.endpoints.ctx, db.id)
     world.time, world.gossip = world.time + 1, True

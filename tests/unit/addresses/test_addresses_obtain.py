@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.addresses import space
-from meshd.addresses.obtain import reserve, reserve_within, unreachable, wait
+from meshd.addresses.obtain import reserve, reserve_within, unreachable_owners, wait_for_confirmation
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk
@@ -16,7 +16,7 @@ from meshd.model import Grant, Kind
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.node import Received
-from meshd.state.addresses.allocation import holdings
+from meshd.state.addresses.allocation import free_space_by_owner
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
@@ -37,7 +37,7 @@ async def test_an_owner_that_refuses_is_passed_over_for_the_next():
     network = await networks.create_network(owners[0], NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     world.heal()
     (whole,) = Layout.of(network).spaces
-    first, second = (holding.owner for holding in holdings(whole, asker.grants, asker.usage))
+    first, second = (holding.owner for holding in free_space_by_owner(whole, asker.grants, asker.usage))
     world.named(first).disk.full = True  # it cannot write a grant down, so it must not give one
     found = await attach(asker, AttachRequest("blue", Netns(7, BOOT)))
     assert [owner for owner, _ in asker.asked] == [first, second]
@@ -88,7 +88,7 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     mine = [index for index in range(2, 255) if owner.grants.owner_of(network.id, index) == owner.me]
     await attach(asker, AttachRequest("blue", Netns(7, BOOT)))  # it uses what it was given before
     for index in mine:
-        owner.usage.rest(network.id, index, owner.clock.now())
+        owner.usage.start_cooldown(network.id, index, owner.clock.now())
     with pytest.raises(Unavailable):
         await space.transfer(
             owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0])
@@ -134,14 +134,14 @@ async def test_a_network_is_not_called_full_while_a_host_that_is_away_has_addres
     one.world.down.add(two.me)
     with pytest.raises(Unavailable, match="is reachable: host2 has 253"):
         await reserve(recipient(one))
-    assert (asked(one), unreachable(one, NET)) == ([], {two.me})
+    assert (asked(one), unreachable_owners(one, NET)) == ([], {two.me})
     one.world.down.clear()
     assert await reserve(recipient(one)) == 480
 
 
 async def test_own_space_is_used_while_another_attach_asks_for_more(autojump_clock):
     (one,) = blue(1)
-    async with one.locks.asking(NET):
+    async with one.locks.block_request_lock(NET):
         assert await reserve(recipient(one)) == 2
     assert one.usage.of(NET).holders == {2: (b"e" * 16,)}
 
@@ -199,7 +199,7 @@ async def test_three_missing_confirmers_are_named(hosts, named):
 
     one.asks.confirmed = confirmed
     with pytest.raises(Unavailable) as caught:
-        await wait(one, one.features.addresses.confirmations, Unconfirmed("space", []))
+        await wait_for_confirmation(one, one.features.addresses.confirmations, Unconfirmed("space", []))
     assert f"yet: {named}, which may inherit" in caught.value.what
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
 

@@ -10,7 +10,7 @@ import trio
 
 from meshd.addresses import obtain, space
 from meshd.addresses.obtain import Recipient
-from meshd.addresses.per_family import allot_within
+from meshd.addresses.per_family import allocate_within
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
@@ -19,7 +19,7 @@ from meshd.model import Endpoint, Item, Kind, Rank, Version, text_ip
 from meshd.networks import networks
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.addresses.usage import Usage
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
@@ -191,7 +191,7 @@ async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors(
     assert all("addresses" not in each.block for each in said.handed_on), "only what people know is told"
     go(world, world.hosts[0], Rank.LEFT)
     assert ips(await run(world.hosts[1], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]
-    assert world.hosts[1].grants.quarantined(singles_of(network.id)) == []
+    assert world.hosts[1].grants.quarantined(pseudo_network_id(network.id)) == []
 
 
 async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
@@ -294,7 +294,7 @@ class Trial:
         """What the released version does: one index, or nothing."""
         (item,) = networks.live(host)
         layout = Layout.of(item)
-        index = layout.together(layout.wanted(wanted))
+        index = layout.shared_index(layout.parse_requested(wanted))
         if wanted and index is None:
             raise BadRequest("they do not go together")
         id_ = host.entropy(16)
@@ -303,7 +303,7 @@ class Trial:
             item.id,
             host.me,
             "old",
-            index := host.usage.places(id_)[0][1],
+            index := host.usage.indices_of(id_)[0][1],
             layout.ips(index),
             bytes(6),
             "eth0",
@@ -429,11 +429,11 @@ async def test_a_part_of_a_subnet_without_whole_indices_gives_its_addresses_one_
     layout, within, got = Layout.of(network), ip_network("fd00:1::1:0/126"), []
     for number in range(4):
         to = Recipient(host.features.addresses.ctx, network, layout, bytes([number]) * 16)
-        got += (await allot_within(to, within)).ips
+        got += (await allocate_within(to, within)).ips
     assert sorted(got) == [ip.packed for ip in within]
     with pytest.raises(Unavailable, match=f"no free address in {within}"):
-        await allot_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
+        await allocate_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
     host.usage.unreserve(bytes(16))
     assert (
-        await allot_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
+        await allocate_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
     ).ips == (got[0],)

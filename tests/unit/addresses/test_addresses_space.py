@@ -11,7 +11,7 @@ from meshd.model import Endpoint, Item, Kind, Version
 from meshd.networks.networks import by_id, create_network, ensure_default_bridge
 from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.state.addresses.singles import place_of, singles_of
+from meshd.state.addresses.singles import grant_index_of, pseudo_network_id
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, packed, use
 
@@ -93,7 +93,7 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
 
 async def test_a_fetch_waits_for_an_attach_that_asks_and_needs_nothing_after_it():
     _, two = blue(2)
-    async with trio.open_nursery() as nursery, two.locks.asking(NET):
+    async with trio.open_nursery() as nursery, two.locks.block_request_lock(NET):
         nursery.start_soon(fetch, two, two.features.networks.grant_requests, NET)
         await wait_all_tasks_blocked()
         give(two, 8, 8)
@@ -159,7 +159,7 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     ips = packed("10.1.0.9")
     body = Endpoint(NET, two.me, "web", 9, ips, bytes(6), "eth0", apart=(9,))
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
-    ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
+    ask = BlockAsk(1, pseudo_network_id(NET), 1, exact=True, start=grant_index_of(*ips))
     with pytest.raises(Unavailable, match="it is not the owner"):
         await transfer(three.features.addresses.ctx, two.me, ask)
     assert three.disk.batches == [], "only the creator writes the first grant"
@@ -187,7 +187,9 @@ async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, 
     one, two = blue(2)
     use(one, *range(2, 255))
     with pytest.raises(Unavailable, match="the network is not known here"):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
+        await transfer(
+            one.features.addresses.ctx, two.me, BlockAsk(1, pseudo_network_id(NET), size, exact, 8)
+        )
 
 
 async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
@@ -209,6 +211,6 @@ async def test_the_next_subnet_is_fetched_where_nobody_gives_any_of_the_first():
 async def test_single_addresses_of_any_network_are_handed_on():
     one, two = blue(2)
     red = await create_network(one, NetworkRequest("red"))
-    for singles in map(singles_of, (NET, red.id)):
+    for singles in map(pseudo_network_id, (NET, red.id)):
         await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
         assert one.grants.owner_of(singles, 9) == two.me

@@ -33,5 +33,5 @@ async def test_a_bridge_and_its_port_are_made_confirmed_and_taken_away(site, aut
     assert (await ask("POST", "", {"name": "br0"}))[0] == 200, "it is there"
     assert await ask("DELETE", "/br0") == (200, {"removed": True})
     assert await ask("GET", "") == (200, [])
-    del site.kernel.cards["br0"]
+    del site.kernel.nics["br0"]
     assert (await ask("POST", "", {"name": "br0"}))[0] == 201

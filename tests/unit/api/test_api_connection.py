@@ -13,7 +13,7 @@ from meshd.http.credentials import Peer
 from meshd.http.exchange import Response, audit
 from meshd.http.listen import listen
 from meshd.http.server import Server
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from tests.support.http_site import GET, HEAD, LAST, Chunks, Log, Site, parse, serving
 
 
@@ -139,7 +139,7 @@ async def test_a_server_that_stops_waits_a_while_for_handlers_and_not_for_stream
 
 
 async def test_a_server_that_nobody_calls_still_tells_the_watchdog(autojump_clock, tmp_path):
-    loop = Loop(2)
+    loop = Heartbeat(2)
     async with serving(tmp_path, loop=loop):
         await trio.sleep(7)
         assert loop.last == 6

@@ -226,7 +226,7 @@ async def test_a_client_that_reads_nothing_is_cut_off_and_frees_its_place(tmp_pa
         await client.send_all(GET % b"flood")
         await trio.sleep(10 * WRITE_S)
         assert (site.ended, site.log.lines) == (1, [])
-        assert not site.server._taken
+        assert not site.server._connections_by_uid
 
 
 async def test_slow_clients_delay_nobody(tmp_path, autojump_clock):
@@ -252,7 +252,10 @@ async def test_a_thousand_connections_are_bounded_and_root_still_gets_in(tmp_pat
         for _ in range(1000):
             clients.append(await site.connect())
             await trio.testing.wait_all_tasks_blocked()
-        assert sum(site.server._taken.values()) == http_server.CONNECTIONS - http_server.CONNECTIONS_FOR_ROOT
+        assert (
+            sum(site.server._connections_by_uid.values())
+            == http_server.CONNECTIONS - http_server.CONNECTIONS_FOR_ROOT
+        )
         refused = await clients[-1].receive_some(4096)
         [(status, _, body)] = parse(refused)
         assert (status, json.loads(body)["code"]) == (503, "busy")
@@ -278,13 +281,13 @@ async def test_one_user_cannot_take_all_places(tmp_path, autojump_clock):
         for _ in range(40):
             clients.append(await site.connect())
             await trio.testing.wait_all_tasks_blocked()
-        assert site.server._taken == {1000: http_server.CONNECTIONS_PER_UID}
+        assert site.server._connections_by_uid == {1000: http_server.CONNECTIONS_PER_UID}
         [(status, _, _)] = parse(await site.say(LAST % b"other"))
         assert status == 200
         for client in clients:
             await client.aclose()
         await trio.testing.wait_all_tasks_blocked()
-        assert site.server._taken == {}
+        assert site.server._connections_by_uid == {}
 
 
 @pytest.mark.parametrize(
@@ -305,7 +308,7 @@ async def test_who_is_silent_for_long_gives_way_to_roots_and_the_same_users_next
         assert parse(await site.say(LAST % b"later"))[0][0] == (200 if served else 503)
         await trio.testing.wait_all_tasks_blocked()
         ended = 1 if newcomer == uid else 0
-        assert site.server._taken == {uid: silent - ended}
+        assert site.server._connections_by_uid == {uid: silent - ended}
         for client in clients[:ended]:
             assert await client.receive_some(1) == b""  # the oldest
         for client in clients:
@@ -335,7 +338,7 @@ async def test_a_watcher_that_hangs_up_frees_its_place(tmp_path, autojump_clock)
             await client.receive_some(4096)
         await trio.sleep(10)
         assert site.ended == 1
-        assert not site.server._taken
+        assert not site.server._connections_by_uid
 
 
 async def test_a_watcher_that_only_stops_sending_still_receives(tmp_path, autojump_clock):

@@ -11,7 +11,7 @@ import pytest
 
 from meshd.errors import Conflict, Unavailable
 from meshd.http.credentials import Access, Peer, credentials
-from meshd.http.listen import listen, remove, stand
+from meshd.http.listen import listen, open_listeners, remove
 
 
 @pytest.fixture
@@ -41,11 +41,11 @@ def test_a_socket_that_cannot_get_its_group_leaves_nothing(path, monkeypatch):
 
 
 def test_a_missing_folder_is_made_and_a_file_in_its_place_is_named(tmp_path):
-    stand(str(tmp_path / "a/b/s"), 0o600, None, []).close()
+    open_listeners(str(tmp_path / "a/b/s"), 0o600, None, []).close()
     assert (tmp_path / "a/b").stat().st_mode & 0o777 == 0o755
     (tmp_path / "f").touch()
     with pytest.raises(Unavailable, match="f: cannot be used as run_dir"):
-        stand(str(tmp_path / "f/s"), 0o600, None, [])
+        open_listeners(str(tmp_path / "f/s"), 0o600, None, [])
     with pytest.raises(Unavailable, match="f/s: Not a directory"):
         listen(str(tmp_path / "f/s"), 0o600)
 
@@ -57,7 +57,7 @@ def test_systemds_socket_keeps_its_path_and_is_warned_of_where_it_is_elsewhere(
     monkeypatch.setattr("meshd.http.listen.log", log := Mock())
     with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(str(path))
-        stand(str(path.with_name(configured)), 0o600, None, [sock]).close()
+        open_listeners(str(path.with_name(configured)), 0o600, None, [sock]).close()
         assert (sock.fileno(), path.is_socket(), log.warning.call_count) == (-1, True, warnings)
 
 
@@ -107,6 +107,6 @@ def test_all_of_systemds_sockets_are_taken_compared_and_closed(path, monkeypatch
     passed = [socket.socket(socket.AF_UNIX) for _ in places]
     for sock, place in zip(passed, places, strict=True):
         sock.bind(place)
-    stand(str(path), 0o600, None, passed).close()
+    open_listeners(str(path), 0o600, None, passed).close()
     assert {sock.fileno() for sock in passed} == {-1}
     assert [call.kwargs["unit"] for call in log.warning.call_args_list] == places[1:]

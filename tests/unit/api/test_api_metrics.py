@@ -62,7 +62,7 @@ async def test_each_figure_comes_from_its_own_source():
     here.features.hosts.expiry.failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
     for code, subject in (("disk", ""), ("names", "one"), ("names", "other")):  # subjects are no labels
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
-    here.gossip.send_errors, here.features.events.event_log.fights, here.disk.bytes = 11, 12, 0
+    here.gossip.send_errors, here.features.events.event_log.flapping_objects, here.disk.bytes = 11, 12, 0
     here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
     here.node.anti_entropy.agreed_at = 987
     samples = page(here)[1]

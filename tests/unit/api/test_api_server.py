@@ -12,7 +12,7 @@ import trio
 from meshd.api.server import open_api
 from meshd.docker.server import DockerServer
 from meshd.errors import Conflict
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from tests.support.cluster import BOOT
 from tests.support.http_site import HEAD, LAST, Site, parse
 from tests.support.world import World
@@ -137,7 +137,7 @@ async def test_the_socket_is_group_meshds_where_the_daemon_can_give_it_to_that(
     )
     monkeypatch.setattr("grp.getgrnam", {known: SimpleNamespace(gr_gid=4711)}.__getitem__)
     monkeypatch.setattr(os, "chown", lambda _path, _uid, group: chowned.append(group))
-    loop = Loop()
+    loop = Heartbeat()
     api = await open_api(World().hosts[0].api.served, tmp_path, loop=loop)
     async with trio.open_nursery() as nursery:
         await nursery.start(api.serve)

@@ -70,8 +70,8 @@ def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
 def test_a_bridge_whose_device_is_gone_is_shown_with_the_mac_that_it_will_have_again():
     record, mac = Bridge("br0", bytes((2, 0, 0, 0, 0, 7)), 1500), bytes((2, 0, 0, 0, 0, 8))
     gone, there = (
-        bridge_views.bridge(BridgeState(b"b" * 16, record, card, ()))
-        for card in (Nic("br0", missing=True), Nic("br0", mac=mac, up=True))
+        bridge_views.bridge(BridgeState(b"b" * 16, record, nic, ()))
+        for nic in (Nic("br0", missing=True), Nic("br0", mac=mac, up=True))
     )
     assert (gone.state, gone.mac, gone.created) == ("missing", "02:00:00:00:00:07", 1.5)
     assert (there.state, there.mac) == ("up", "02:00:00:00:00:08")
@@ -269,7 +269,9 @@ def test_routes_and_name_server_of_an_endpoint_with_both_families(driver, option
         Network("blue", driver, subnets, options=options),
         Endpoint(b"", b"", "web", 2, ips, bytes(6), "eth0"),
     )
-    found = [(route.dst, route.via) for route in interface.routes_inside(*of) + interface.default_routes(*of)]
+    found = [
+        (route.dst, route.via) for route in interface.on_link_routes(*of) + interface.default_routes(*of)
+    ]
     assert (found, interface.name_server(*of)) == ([("10.2.0.0/24", None), *routes], server)
 
 

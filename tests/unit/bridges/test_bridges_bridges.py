@@ -44,9 +44,7 @@ async def test_names(site, autojump_clock):
             await bridges.create(site.cluster, BridgeRequest(name))
     with pytest.raises(Conflict, match="exists on this host"):
         await bridges.create(site.cluster, BridgeRequest("eth0"))
-    site.kernel.cards["old0"] = Nic(
-        "old0", kind="bridge", alias=names.lan_bridge_alias("deadbeef", bytes(16))
-    )
+    site.kernel.nics["old0"] = Nic("old0", kind="bridge", alias=names.lan_bridge_alias("deadbeef", bytes(16)))
     with pytest.raises(Conflict, match="another cluster's meshd created"):
         await bridges.create(site.cluster, BridgeRequest("old0"))
     with pytest.raises(NotFound):
@@ -60,8 +58,8 @@ async def test_a_bridge_whose_record_was_lost_is_taken_back_with_its_card_and_no
     await site.add()
     await ports.confirm(site.cluster)
     (bridge_id,) = site.cluster.bridges
-    on = msgspec.structs.replace(site.kernel.cards["br0"], mac=ETH_MAC, ports=("tap0", "eth0"))
-    site.kernel.cards |= {"br0": on, "tap0": Nic("tap0", index=12, mac=OTHER_MAC, master="br0")}
+    on = msgspec.structs.replace(site.kernel.nics["br0"], mac=ETH_MAC, ports=("tap0", "eth0"))
+    site.kernel.nics |= {"br0": on, "tap0": Nic("tap0", index=12, mac=OTHER_MAC, master="br0")}
     await bridges.forget(site.cluster.writer, bridge_id)
     for refused in (
         bridges.remove(site.cluster, "br0"),
@@ -89,15 +87,15 @@ async def test_a_bridge_that_a_manager_is_to_make_is_not_made(site, autojump_clo
 
 async def test_a_bridge_that_goes_while_all_are_listed_is_left_out(site):
     await site.bridge("br1")
-    look = site.kernel.card
+    look = site.kernel.nic
 
     def removed_meanwhile(name):
         for bridge_id in [id_ for id_, bridge in site.cluster.bridges.items() if bridge.name == "br1"]:
             site.cluster.bridges.pop(bridge_id)
         return look(name)
 
-    site.kernel.card = removed_meanwhile
-    assert [found.bridge.name for found in await bridges.every(site.cluster)] == ["br0"]
+    site.kernel.nic = removed_meanwhile
+    assert [found.bridge.name for found in await bridges.list_all(site.cluster)] == ["br0"]
 
 
 async def test_a_bridge_goes_when_nothing_is_on_it(site, autojump_clock):
@@ -107,10 +105,10 @@ async def test_a_bridge_goes_when_nothing_is_on_it(site, autojump_clock):
         await bridges.remove(site.cluster, "br0")
     assert caught.value.hint == "meshctl bridge port rm br0 eth0"
     await ports.remove(site.cluster, "br0", "eth0")
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], ports=("tap0",))
+    site.kernel.nics["br0"] = msgspec.structs.replace(site.kernel.nics["br0"], ports=("tap0",))
     with pytest.raises(Conflict, match="tap0"):
         await bridges.remove(site.cluster, "br0")
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], ports=())
+    site.kernel.nics["br0"] = msgspec.structs.replace(site.kernel.nics["br0"], ports=())
     await bridges.remove(site.cluster, "br0")
     assert (site.cluster.bridges, list(site.cluster.store.live(35))) == ({}, [])
 
@@ -139,14 +137,14 @@ async def test_a_bridge_that_other_devices_are_on_stays(site):
 async def test_a_card_that_is_no_port_is_told_from_one_that_joined_without_meshd(site):
     with pytest.raises(NotFound, match="eth0 is not a port of br0"):
         await ports.remove(site.cluster, "br0", "eth0")
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], ports=("eth0",))
+    site.kernel.nics["br0"] = msgspec.structs.replace(site.kernel.nics["br0"], ports=("eth0",))
     with pytest.raises(Conflict, match="a port of br0 that meshd did not add") as caught:
         await ports.remove(site.cluster, "br0", "eth0")
     assert caught.value.hint == "ip link set eth0 nomaster"
 
 
 async def test_on_a_bridge_of_the_hosts_own_the_ports_are_the_hosts(site, autojump_clock):
-    site.kernel.cards["lan0"] = Nic("lan0", index=7, kind="bridge", up=True, ports=("eth1",))
+    site.kernel.nics["lan0"] = Nic("lan0", index=7, kind="bridge", up=True, ports=("eth1",))
     with pytest.raises(Conflict, match="eth1 is already one of its ports"):
         await site.add("eth1", "lan0")
     for change in (site.add("eth0", "lan0"), ports.remove(site.cluster, "lan0", "eth1")):
@@ -158,7 +156,7 @@ async def test_on_a_bridge_of_the_hosts_own_the_ports_are_the_hosts(site, autoju
 async def test_a_new_bridge_has_a_mac_of_its_own_and_all_are_listed_by_name(site, autojump_clock):
     found, new = await bridges.create(site.cluster, BridgeRequest("a0"))
     assert (found.bridge, new) == (Bridge("a0", names.lan_bridge_mac(found.id), 1_700_001_000_000), True)
-    assert [each.bridge.name for each in await bridges.every(site.cluster)] == ["a0", "br0"]
+    assert [each.bridge.name for each in await bridges.list_all(site.cluster)] == ["a0", "br0"]
     assert await bridges.create(site.cluster, BridgeRequest("a0")) == (found, False)
 
 
@@ -176,7 +174,7 @@ async def test_bridges_and_ports_are_changed_one_at_a_time(site, autojump_clock,
     monkeypatch.setattr(
         cluster.writer,
         "commit",
-        lambda *said: locked.append(cluster.locks.bridging.locked()) or commit(*said),
+        lambda *said: locked.append(cluster.locks.lan_bridge_lock.locked()) or commit(*said),
     )
     await site.bridge("br1")
     await site.add()
@@ -201,8 +199,8 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
 ):
     with pytest.raises(NotFound, match="no bridge 'x0'"):
         await bridges.remove(site.cluster, "x0")
-    site.kernel.cards["x0"] = Nic("x0", kind=kind)
-    monkeypatch.setattr(managers, "owner", lambda card: owner)
+    site.kernel.nics["x0"] = Nic("x0", kind=kind)
+    monkeypatch.setattr(managers, "owner", lambda nic: owner)
     for change, said in ((bridges.create, BridgeRequest("x0")), (bridges.remove, "x0")):
         with pytest.raises(Conflict) as caught:
             await change(site.cluster, said)
@@ -213,8 +211,8 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
 
 
 async def test_neither_a_recorded_bridge_nor_a_networks_device_is_taken_back(site):
-    for card in (site.kernel.cards["br0"], Nic("eth0.10", alias=names.alias(site.cluster.mark, b"n" * 16))):
-        assert bridges.unrecorded(site.cluster, card) is None
+    for nic in (site.kernel.nics["br0"], Nic("eth0.10", alias=names.alias(site.cluster.mark, b"n" * 16))):
+        assert bridges.unrecorded_bridge_id(site.cluster, nic) is None
 
 
 async def test_a_port_of_another_program_and_a_recorded_one_that_is_missing_keep_a_bridge(
@@ -228,7 +226,7 @@ async def test_a_port_of_another_program_and_a_recorded_one_that_is_missing_keep
     site.change("br0", ports=())
     with pytest.raises(Conflict, match="has ports: eth0;"):
         await bridges.remove(site.cluster, "br0")
-    (found,) = await bridges.every(site.cluster)
+    (found,) = await bridges.list_all(site.cluster)
     assert bridges.port_state(found, found.bridge.ports[0]) == ("missing", None)
 
 
@@ -248,7 +246,7 @@ async def test_each_step_of_a_port_is_an_event_and_a_warning_unless_it_settles_s
         ("added", {"confirm_within_s": 1}),
         ("reverted", {"why": "it was not confirmed in time"}),
     ]
-    assert [event for event in site.cluster.events.kept() if event["kind"] != "alarm"] == [
+    assert [event for event in site.cluster.events.recent() if event["kind"] != "alarm"] == [
         {"time": 1234.5, "kind": f"bridge-port-{kind}", "bridge": "br0", "port": "eth0", **more}
         for kind, more in steps
     ]
@@ -262,8 +260,8 @@ def test_deadlines_count_milliseconds_of_the_clock_that_goes_on_in_a_suspension(
 
 
 async def test_all_recorded_ports_are_a_bridges_own_and_keep_it(site):
-    for card in ("eth0", "eth1"):
-        await site.add(card)
+    for nic in ("eth0", "eth1"):
+        await site.add(nic)
         assert (await ports.confirm(site.cluster)).others == ()
     site.change("br0", ports=())
     with pytest.raises(Conflict, match="has ports: eth0, eth1;"):

@@ -34,7 +34,7 @@ async def confirmed(site):
 
 async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
     keeper = await confirmed(site)
-    await keeper.look()
+    await keeper.check_ports()
     assert (
         site.kernel.moves,
         await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel),
@@ -44,7 +44,7 @@ async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
 async def test_what_appears_on_a_port_follows(site, autojump_clock):
     keeper = await confirmed(site)
     site.kernel.on[2] = DeviceConfiguration(b"", 1)
-    await keeper.look()
+    await keeper.check_ports()
     assert [what for what, _ in site.kernel.moves] == ["join"]
 
 
@@ -53,8 +53,8 @@ async def test_a_port_taken_out_again_and_again_joins_ever_later(site, autojump_
     joined = 0
     for _ in range(600):
         site.kernel._master(site.kernel.moves[-1][1], "") if site.kernel.moves else None
-        site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="")
-        await keeper.look()
+        site.kernel.nics["eth0"] = msgspec.structs.replace(site.kernel.nics["eth0"], master="")
+        await keeper.check_ports()
         joined += site.master() == "br0"
         await trio.sleep(0.7)  # so that it is mostly looked at after a port is due, not just then
     assert 6 < joined < 6 + 0.7 * 600 / BACKOFF_MAX_S + 2
@@ -62,41 +62,41 @@ async def test_a_port_taken_out_again_and_again_joins_ever_later(site, autojump_
 
 async def test_a_card_that_another_bridge_has_is_left_there(site, autojump_clock):
     keeper = await confirmed(site)
-    eth0 = site.kernel.cards["eth0"]
-    site.kernel.cards["eth0"] = msgspec.structs.replace(eth0, master="virbr0", master_kind="bridge")
-    await keeper.look()
+    eth0 = site.kernel.nics["eth0"]
+    site.kernel.nics["eth0"] = msgspec.structs.replace(eth0, master="virbr0", master_kind="bridge")
+    await keeper.check_ports()
     assert site.kernel.moves == []
     assert "moved it to virbr0" in site.cluster.alarms["bridge-port eth0"]
     (finding,) = await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
     assert (finding.object, finding.what) == ("port", "dev eth0 master br0")
-    site.kernel.cards["eth0"] = eth0
-    await keeper.look()
+    site.kernel.nics["eth0"] = eth0
+    await keeper.check_ports()
     assert site.cluster.alarms == {}
 
 
 async def test_a_card_that_is_gone_is_said_to_be_and_joins_when_it_is_back(site, autojump_clock):
     keeper = await confirmed(site)
-    card = site.kernel.cards.pop("eth0")
-    await keeper.look()
+    nic = site.kernel.nics.pop("eth0")
+    await keeper.check_ports()
     assert "does not exist" in site.cluster.alarms["bridge-port eth0"]
-    site.kernel.cards["eth0"] = msgspec.structs.replace(card, master="", index=7)
-    await keeper.look()
+    site.kernel.nics["eth0"] = msgspec.structs.replace(nic, master="", index=7)
+    await keeper.check_ports()
     assert (site.master(), site.cluster.alarms) == ("br0", {})
 
 
 async def test_what_a_bridge_made_anew_lost_is_put_on_it(site, autojump_clock):
     keeper = await confirmed(site)
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], index=12)
-    site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="")
-    await keeper.look()
+    site.kernel.nics["br0"] = msgspec.structs.replace(site.kernel.nics["br0"], index=12)
+    site.kernel.nics["eth0"] = msgspec.structs.replace(site.kernel.nics["eth0"], master="")
+    await keeper.check_ports()
     assert [(what, move.restore) for what, move in site.kernel.moves] == [("join", True)]
     assert recorded(site.cluster, "br0")[1].ports[0].bridge_index == 12
 
 
 async def test_an_unconfirmed_port_that_somebody_takes_out_goes_back_at_once(site, autojump_clock):
     await site.add()
-    site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="")
-    await PortKeeper(site.cluster).look()
+    site.kernel.nics["eth0"] = msgspec.structs.replace(site.kernel.nics["eth0"], master="")
+    await PortKeeper(site.cluster).check_ports()
     await trio.sleep(0.1)
     assert (site.ports, site.reverted()) == ([], ["it is no longer a port of the bridge"])
 
@@ -106,7 +106,7 @@ async def test_what_cannot_go_back_for_want_of_the_disk_is_tried_once_at_a_time(
     site.cluster.disk.full = True
     keeper = PortKeeper(site.cluster)
     for _ in range(100):
-        await keeper.look()
+        await keeper.check_ports()
         await trio.sleep(1)
     assert len(site.kernel.moves) < 250, "each look had another task go on for ever"
     site.cluster.disk.full = False
@@ -121,9 +121,9 @@ async def test_the_keeper_looks_when_something_changed_and_when_a_port_is_due_ag
 
     async def look():
         looks.append(round(trio.current_time() - start, 1))
-        keeper._waits = {"eth0": (start + 7, 1.0)} if len(looks) == 1 else {}
+        keeper._backoff = {"eth0": (start + 7, 1.0)} if len(looks) == 1 else {}
 
-    monkeypatch.setattr(keeper, "look", look)
+    monkeypatch.setattr(keeper, "check_ports", look)
     start = trio.current_time()
     nursery.start_soon(keeper.run)
     await trio.sleep(20)
@@ -163,7 +163,7 @@ async def test_a_flood_of_changes_costs_five_looks_a_second(site, autojump_clock
         if len(looks) < 3:
             keeper.changed()
 
-    monkeypatch.setattr(keeper, "look", look)
+    monkeypatch.setattr(keeper, "check_ports", look)
     nursery.start_soon(keeper.run)
     await trio.sleep(1)
     assert looks == [0, 0.2, 0.4]
@@ -179,9 +179,9 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     ]
     site.cluster.disk.full = True
     await trio.sleep(5)
-    assert await waits_for(site.cluster.locks.bridging, keeper.look)
+    assert await waits_for(site.cluster.locks.lan_bridge_lock, keeper.check_ports)
     assert site.kernel.moves[-1] == ("join", Move("eth1", "br0", ETH_MAC, 3, elapsed_s=5))
-    assert site.cluster.events.kept()[-1] == {
+    assert site.cluster.events.recent()[-1] == {
         "time": 1234.5,
         "kind": "bridge-port-repaired",
         "bridge": "br0",
@@ -205,7 +205,7 @@ async def test_after_a_reboot_the_record_has_what_card_and_bridge_have_now_also_
 
     site.kernel.device_configuration = read
     with trio.CancelScope() as daemon:
-        await keeper.look()
+        await keeper.check_ports()
     assert recorded(site.cluster, "br0")[1].ports == (
         BridgePort("eth0", ETH_MAC, "another", 5, 6, 0, 1_005_000, b"on 5", b"on 6"),
     )
@@ -217,18 +217,18 @@ async def test_an_unconfirmed_port_waits_for_its_deadline_unless_its_bridge_is_g
     site, autojump_clock, missing, stays
 ):
     await site.add()
-    del site.kernel.cards[missing]
-    await PortKeeper(site.cluster).look()
+    del site.kernel.nics[missing]
+    await PortKeeper(site.cluster).check_ports()
     assert (site.ports, [*site.cluster.alarms]) == ([("eth0", True)] * stays, ["bridge-unconfirmed"] * stays)
 
 
 async def test_a_port_waits_for_a_bridge_that_is_being_made_anew(site):
     keeper = await confirmed(site)
-    del site.kernel.cards["br0"]
-    await keeper.look()
+    del site.kernel.nics["br0"]
+    await keeper.check_ports()
     assert site.cluster.alarms == {}
     site.change("eth0", master="")
-    await keeper.look()
+    await keeper.check_ports()
     assert (site.kernel.moves, [*site.cluster.alarms]) == ([], ["bridge-port eth0"])
 
 
@@ -236,8 +236,8 @@ async def test_a_port_waits_for_a_bridge_that_is_being_made_anew(site):
 async def test_what_is_removed_while_the_keeper_waits_is_not_put_back(site, removed):
     keeper, (id_, bridge) = await confirmed(site), recorded(site.cluster, "br0")
     site.change("eth0", master="")
-    async with trio.open_nursery() as nursery, site.cluster.locks.bridging:
-        nursery.start_soon(keeper.look)
+    async with trio.open_nursery() as nursery, site.cluster.locks.lan_bridge_lock:
+        nursery.start_soon(keeper.check_ports)
         await trio.testing.wait_all_tasks_blocked()
         await bridges.save(site.cluster, id_, replace(bridge, ports=()))
         if removed == "bridge":
@@ -257,7 +257,7 @@ async def test_each_port_is_tried_again_when_it_is_due(site, autojump_clock, nur
     site.change("eth1", master="")
     keeper.changed()
     await trio.sleep(4)
-    assert [move.card for _, move in site.kernel.moves] == ["eth1"] * 3
+    assert [move.nic for _, move in site.kernel.moves] == ["eth1"] * 3
 
 
 async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(site):
@@ -265,8 +265,8 @@ async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(
     await site.bridge("br1")
     await site.add("eth1", "br1")
     await ports.confirm(site.cluster)
-    for card in ("eth0", "eth1"):
-        site.change(card, master="")
+    for nic in ("eth0", "eth1"):
+        site.change(nic, master="")
     assert [
         each.what
         for each in await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
@@ -275,5 +275,5 @@ async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(
         "dev eth1 master br1",
     ]
     site.kernel.moves, site.kernel.refuse = [], REFUSED
-    await keeper.look()
-    assert [(move.card, move.bridge) for _, move in site.kernel.moves] == [("eth0", "br0"), ("eth1", "br1")]
+    await keeper.check_ports()
+    assert [(move.nic, move.bridge) for _, move in site.kernel.moves] == [("eth0", "br0"), ("eth1", "br1")]

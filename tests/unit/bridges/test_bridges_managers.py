@@ -22,7 +22,9 @@ def test_the_netdev_file_that_networkd_prefers_is_named(put):
     for folder in ("usr/lib", "usr/local/lib", "run", "etc"):
         for name in ("2.netdev", "1.netdev", "3.netdev", "0.netdev.old"):
             put(f"{folder}/systemd/network/{name}", "[NetDev]\nName=br0\nKind=bridge\n")
-        assert managers.maker("br0") == Owner("systemd-networkd", f"/{folder}/systemd/network/1.netdev")
+        assert managers.bridge_creator("br0") == Owner(
+            "systemd-networkd", f"/{folder}/systemd/network/1.netdev"
+        )
 
 
 def test_the_main_interfaces_file_counts_and_of_the_others_those_that_it_takes_in(put):
@@ -40,4 +42,4 @@ def test_all_files_are_read_and_the_first_by_name_that_speaks_of_a_device_counts
         put(f"etc/network/interfaces.d/{number}", f"iface eth{min(number, 1)} inet manual\n")
         put(f"etc/systemd/network/{number}.netdev", f"[NetDev]\nName=br{number}\nKind=bridge\n")
     assert managers.owner(Nic("eth1")).file == "/etc/network/interfaces.d/1"
-    assert managers.maker("br2").file == "/etc/systemd/network/2.netdev"
+    assert managers.bridge_creator("br2").file == "/etc/systemd/network/2.netdev"

@@ -55,13 +55,13 @@ async def test_what_is_confirmed_in_time_stays(site, autojump_clock):
 
 async def test_what_is_not_goes_back_and_the_bridge_has_its_own_mac_again(site, autojump_clock):
     await site.add(within=5)
-    assert site.kernel.cards["br0"].mac == ETH_MAC
+    assert site.kernel.nics["br0"].mac == ETH_MAC
     await trio.sleep(4.9)
     assert site.master() == "br0"
     await trio.sleep(0.2)
     bridge_id, bridge = recorded(site.cluster, "br0")
     assert (site.ports, site.master(), bridge.mac) == ([], "", names.lan_bridge_mac(bridge_id))
-    assert site.kernel.cards["br0"].mac == bridge.mac
+    assert site.kernel.nics["br0"].mac == bridge.mac
     assert site.kernel.moves[-1][1].restore
     assert (site.reverted(), site.cluster.alarms) == (["it was not confirmed in time"], {})
     with pytest.raises(Conflict, match="no bridge port is waiting"):
@@ -216,12 +216,12 @@ async def test_a_reboot_has_undone_what_was_unconfirmed_and_the_rest_joins_again
     await site.add()
     if confirmed:
         await ports.confirm(site.cluster)
-    site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="", index=5)
+    site.kernel.nics["eth0"] = msgspec.structs.replace(site.kernel.nics["eth0"], master="", index=5)
     site.kernel.on[5] = DeviceConfiguration(b"", 4)
     site.kernel.moves.clear()
     site.restarted(boot="another")
     await ports.recover(site.cluster)
-    await PortKeeper(site.cluster).look()
+    await PortKeeper(site.cluster).check_ports()
     if confirmed:
         ((what, move),) = site.kernel.moves
         assert (what, move.restore, site.ports) == ("join", False, [("eth0", False)])
@@ -270,7 +270,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
     site, autojump_clock, monkeypatch, program
 ):
     monkeypatch.setattr(
-        managers, "owner", lambda card: Owner(program, "/etc/x") if card.name == "eth0" else None
+        managers, "owner", lambda nic: Owner(program, "/etc/x") if nic.name == "eth0" else None
     )
     with pytest.raises(Conflict, match=f"{program}.* manages eth0 and would undo") as caught:
         await site.add()
@@ -280,7 +280,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
 
 async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autojump_clock, monkeypatch):
     owner = Owner("systemd-networkd", "/etc/systemd/network/all.network")
-    monkeypatch.setattr(managers, "owner", lambda card: owner if card.name == "br0" else None)
+    monkeypatch.setattr(managers, "owner", lambda nic: owner if nic.name == "br0" else None)
     with pytest.raises(Conflict, match="manages br0 too") as caught:
         await site.add()
     assert "Unmanaged=yes" in caught.value.hint
@@ -289,7 +289,7 @@ async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autoju
 
 async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
     monkeypatch.setattr(
-        managers, "owner", lambda card: Owner("ifupdown", "/etc/network/interfaces", dhcp=True)
+        managers, "owner", lambda nic: Owner("ifupdown", "/etc/network/interfaces", dhcp=True)
     )
     site.kernel.on[2] = DeviceConfiguration(b"", 3, leased=("192.0.2.5",))
     added = await site.add()
@@ -302,12 +302,12 @@ async def test_a_card_that_network_manager_watches_is_refused_with_the_lines_tha
     site, autojump_clock, monkeypatch
 ):
     owner = Owner("NetworkManager", "uuid", watches=True)
-    monkeypatch.setattr(managers, "owner", lambda card: owner)
+    monkeypatch.setattr(managers, "owner", lambda nic: owner)
     with pytest.raises(Conflict, match="watches eth0, and would reconfigure it once it leaves br0") as caught:
         await site.add()
     assert "unmanaged-devices+=interface-name:br0;interface-name:eth0" in caught.value.hint
     assert caught.value.lines == ["nmcli general reload"]
-    monkeypatch.setattr(managers, "owner", lambda card: owner if card.name == "br0" else None)
+    monkeypatch.setattr(managers, "owner", lambda nic: owner if nic.name == "br0" else None)
     await site.add()  # what is watched on the bridge alone hurts nothing
     assert site.ports
 
@@ -317,7 +317,7 @@ async def test_leases_and_advertisements(site, autojump_clock):
     with pytest.raises(Conflict, match="router advertisements") as caught:
         await site.add()
     assert "net.ipv6.conf.br0.accept_ra=2" in caught.value.hint
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], accept_ra=True)
+    site.kernel.nics["br0"] = msgspec.structs.replace(site.kernel.nics["br0"], accept_ra=True)
     added = await site.add()
     assert "a DHCP client manages 192.0.2.5 on eth0" in added.warnings[0]
 
@@ -328,7 +328,7 @@ async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_
     async def users(_cluster, parent):
         return {"eth0": ["yard"], "br0": ["barn", "shed"]}[parent]
 
-    monkeypatch.setattr(lan, "users", users)
+    monkeypatch.setattr(lan, "networks_on_parent", users)
     site.kernel.uppers = {index: [Upper("macvlan", "ms79c4b9f8")] for index in (2, 9)}
     with pytest.raises(Conflict, match="it is the parent of endpoints of yard;"):
         await site.add()
@@ -343,7 +343,7 @@ async def test_a_card_that_carries_a_macvlan_in_a_container_does_not_join(site, 
 
 
 async def test_cards_and_bridges_may_be_named_by_an_alternative_name(site, autojump_clock):
-    site.kernel.cards |= {"enp3s0": site.kernel.cards["eth0"], "lan": site.kernel.cards["br0"]}
+    site.kernel.nics |= {"enp3s0": site.kernel.nics["eth0"], "lan": site.kernel.nics["br0"]}
     await site.add("enp3s0", "lan")
     assert not (await site.add("enp3s0")).new
     assert site.ports == [("eth0", True)]
@@ -371,7 +371,7 @@ async def test_what_does_not_move_in_one_step_does_not_move(site, autojump_clock
     ],
 )
 async def test_a_device_that_cannot_be_a_port_is_refused_with_a_hint(site, autojump_clock, changes, words):
-    site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], **changes)
+    site.kernel.nics["eth0"] = msgspec.structs.replace(site.kernel.nics["eth0"], **changes)
     with pytest.raises(Conflict, match=words) as caught:
         await site.add()
     assert "port of br0" in caught.value.what
@@ -454,7 +454,7 @@ async def test_a_caller_that_goes_leaves_no_move_half_done(site, autojump_clock)
 
 
 async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clock):
-    del site.kernel.cards["br0"]
+    del site.kernel.nics["br0"]
     with pytest.raises(Unavailable, match="br0 is being recreated"):
         await site.add()
     with pytest.raises(NotFound, match="no bridge 'eth1'"):
@@ -479,8 +479,8 @@ async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clo
 async def test_ports_of_the_hosts_own_bridge_are_left_to_whoever_manages_it(
     site, autojump_clock, monkeypatch, owner, adds, removes
 ):
-    site.kernel.cards["lan0"] = Nic("lan0", kind="bridge")
-    monkeypatch.setattr(managers, "owner", lambda card: owner)
+    site.kernel.nics["lan0"] = Nic("lan0", kind="bridge")
+    monkeypatch.setattr(managers, "owner", lambda nic: owner)
     with pytest.raises(Conflict) as adding:
         await site.add(bridge="lan0")
     with pytest.raises(Conflict) as removing:
@@ -492,7 +492,7 @@ async def test_ports_of_the_hosts_own_bridge_are_left_to_whoever_manages_it(
 async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are_warned_of(
     site, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(managers, "owner", lambda card: Owner("ifupdown", "/etc/network/interfaces"))
+    monkeypatch.setattr(managers, "owner", lambda nic: Owner("ifupdown", "/etc/network/interfaces"))
     site.kernel.on[2] = DeviceConfiguration(b"", 1, leased=("192.0.2.5",))
     _, lease, rules = (await site.add()).warnings
     assert lease.startswith("a DHCP client manages 192.0.2.5 on eth0: move the client to br0")
@@ -501,9 +501,9 @@ async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are
 
 async def test_a_repeated_confirmation_shows_the_bridge_of_the_last_port(site, autojump_clock):
     await site.bridge("br1")
-    site.kernel.cards["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
-    for card, bridge in (("eth0", "br0"), ("eth1", "br1"), ("eth2", "br0")):
-        await site.add(card, bridge)
+    site.kernel.nics["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
+    for nic, bridge in (("eth0", "br0"), ("eth1", "br1"), ("eth2", "br0")):
+        await site.add(nic, bridge)
         await trio.sleep(1)
         assert [(await ports.confirm(site.cluster)).bridge.name for _ in range(2)] == [bridge] * 2
 
@@ -550,8 +550,8 @@ async def test_the_deadline_of_a_port_that_was_removed_undoes_nothing(site, auto
 
 
 async def test_of_two_ports_the_one_that_is_named_is_meant(site, autojump_clock):
-    for card in ("eth0", "eth1"):
-        await site.add(card)
+    for nic in ("eth0", "eth1"):
+        await site.add(nic)
         await ports.confirm(site.cluster)
     assert not (await site.add("eth1")).new
     await ports.remove(site.cluster, "br0", "eth1")
@@ -572,14 +572,14 @@ async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
 
 
 async def test_a_third_card_is_told_of_both_others_and_the_oldest_that_stays_gives_the_mac(site):
-    site.kernel.cards["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
+    site.kernel.nics["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
     site.kernel.on = {
         2: DeviceConfiguration(b"a"),
         3: DeviceConfiguration(b"b"),
         4: DeviceConfiguration(leased=("192.0.2.5", "2001:db8::5")),
     }
-    for card in ("eth0", "eth1", "eth2"):
-        added = await site.add(card)
+    for nic in ("eth0", "eth1", "eth2"):
+        added = await site.add(nic)
         await ports.confirm(site.cluster)
     assert [line.partition(": ")[0] for line in added.warnings] == [
         "a DHCP client manages 192.0.2.5 on eth2",

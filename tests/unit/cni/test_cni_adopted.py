@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.endpoints.adopt import adopt
 from meshd.model import Key, Kind
 from meshd.networks import networks
-from meshd.networks.update import changed
+from meshd.networks.update import next_record
 from meshd.plan import recovered
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cni import attached, host, mine, runtime, world
@@ -55,7 +55,7 @@ async def test_a_del_for_a_network_that_nobody_knows_finds_only_one_that_has_los
 ):
     await adopted(host, runtime)
     blue = networks.resolve(host, "blue")
-    await host.writer.commit([changed(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
+    await host.writer.commit([next_record(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
     runtime.turn = 2
     await runtime.call("DEL", {"network": "blue"})
     assert len(mine(host)) == (0 if name_lost else 1)

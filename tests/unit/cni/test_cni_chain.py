@@ -25,4 +25,4 @@ def listed(name, *plugins):
 def test_only_a_list_with_the_bandwidth_plugin_delays_the_barrier(tmp_path, monkeypatch, content, expected):
     monkeypatch.setattr(chain, "CONF_DIRS", (str(tmp_path / "missing"), str(tmp_path)))
     (tmp_path / "10.conflist").write_text(content)
-    assert chain.may_limit("blue") == expected
+    assert chain.may_use_bandwidth("blue") == expected

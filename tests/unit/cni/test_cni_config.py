@@ -10,10 +10,10 @@ from meshd.cni.config import (
     arguments,
     container,
     ifname,
+    parse_add,
+    quoted,
     read_config,
-    shown,
-    valid,
-    wish,
+    valid_attachments,
 )
 from meshd.endpoints.request import Netns
 
@@ -23,7 +23,7 @@ def config(**said):
 
 
 def wished(cni_args="", **said):
-    return wish(config(**said), arguments({"CNI_ARGS": cni_args}), "eth0", Netns(7))
+    return parse_add(config(**said), arguments({"CNI_ARGS": cni_args}), "eth0", Netns(7))
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
@@ -69,7 +69,7 @@ def test_the_longest_names_and_the_deepest_nesting_are_taken():
 
 
 def test_an_error_shows_eighty_characters_of_what_was_said():
-    assert [shown("x" * count) for count in (78, 79)] == [f"'{'x' * 78}'", f"'{'x' * 79}..."]
+    assert [quoted("x" * count) for count in (78, 79)] == [f"'{'x' * 78}'", f"'{'x' * 79}..."]
 
 
 def test_arguments_are_read_without_blanks_and_empty_pairs():
@@ -124,10 +124,10 @@ def test_the_runtimes_dns_replaces_the_configurations():
 def test_gc_keeps_what_its_list_names_and_needs_one():
     key = "cni.dev/valid-attachments"
     kept = [{"containerID": "c", "ifname": "eth0"}, {"containerID": "c", "ifname": "eth1"}]
-    assert valid(config(**{key: kept})) == {("c", "eth0"), ("c", "eth1")}
-    assert valid(config(**{key: None})) == set()
+    assert valid_attachments(config(**{key: kept})) == {("c", "eth0"), ("c", "eth1")}
+    assert valid_attachments(config(**{key: None})) == set()
     with pytest.raises(CniRefusal, match="missing; nothing was freed"):
-        valid(config())
+        valid_attachments(config())
 
 
 def test_labels_come_from_args_but_only_the_runtime_names_the_namespace():

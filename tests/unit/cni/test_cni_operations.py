@@ -569,7 +569,7 @@ async def test_each_direction_is_limited_at_its_own_end(host, runtime):
         "egressBurst": 400_000,
     }
     told = await runtime.raw("ADD", configured(runtimeConfig={"bandwidth": limits}))
-    steps = inside.shape(
+    steps = inside.rate_limit_steps(
         *host.kernel.links, "eth0", ingress=(8_000_000, 800_000), egress=(4_000_000, 400_000)
     )
     assert told[-5:-2] == plugin.unpack(records.done(steps=steps))[:3]
@@ -647,7 +647,7 @@ async def test_an_endpoint_that_is_not_what_the_container_has_is_detached_first(
 async def test_an_interface_is_looked_at_again_only_once_its_detach_has_ended(host, runtime):
     runtime.link = link_answer(b"\2other")
     host.kernel.ends_at = None  # no process is known in the namespace
-    assert await waits_for(host.locks.place((7, "eth0")), runtime.raw, "ADD", configured())
+    assert await waits_for(host.locks.interface_lock((7, "eth0")), runtime.raw, "ADD", configured())
     assert (await runtime.raw("ADD", configured()))[0] == (b"a", b"")
 
 

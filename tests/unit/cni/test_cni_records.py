@@ -52,7 +52,7 @@ def test_a_refusal_has_three_fields_of_one_line_each():
 
 
 def test_all_sockets_are_asked_about_at_once():
-    assert plugin.unpack(records.whose([5, 66]))[0] == (b"s", b"5,66")
+    assert plugin.unpack(records.ask_socket_owner([5, 66]))[0] == (b"s", b"5,66")
 
 
 def test_the_queue_is_read_oldest_first_without_what_is_half_written_or_unreadable(tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ from ipaddress import ip_network
 import pytest
 
 from meshd.cni.config import Config, Dns
-from meshd.cni.result import Configured, Interface, result, says
+from meshd.cni.result import Configured, Interface, parse_result, result
 from meshd.kernel.devices.inside import Route
 
 
@@ -40,5 +40,9 @@ def test_only_the_containers_own_interface_and_default_routes_are_read_from_a_re
         "ips": [{"interface": number, "address": f"10.1.0.{number}/24"} for number in range(3)],
         "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0", "gw": "fd00::1"}, {"dst": "10.2.0.0/24"}],
     }
-    assert says(told, "/ns", "eth0") == ("02:ab", {"10.1.0.0/24"}, {("0.0.0.0/0", ""), ("::/0", "fd00::1")})
-    assert says({}, "/ns", "eth0") == ("", set(), set())
+    assert parse_result(told, "/ns", "eth0") == (
+        "02:ab",
+        {"10.1.0.0/24"},
+        {("0.0.0.0/0", ""), ("::/0", "fd00::1")},
+    )
+    assert parse_result({}, "/ns", "eth0") == ("", set(), set())

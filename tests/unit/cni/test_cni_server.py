@@ -11,7 +11,7 @@ import trio
 from meshcni import plugin
 from meshd.cni import server
 from meshd.errors import Unavailable
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from tests.support.http_site import LAST, Site, parse
 from tests.support.world import World
 from tests.unit.cni.cni_calls import ROOT
@@ -55,7 +55,7 @@ async def test_no_socket_is_left_where_the_queue_cannot_be_made(tmp_path, monkey
 async def test_with_a_socket_from_systemd_the_folder_is_made_and_other_users_are_kept_out(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(server, "stand", lambda path, mode, group, passed: passed)
+    monkeypatch.setattr(server, "open_listeners", lambda path, mode, group, passed: passed)
     monkeypatch.setattr(server, "ApiServer", lambda *parts: parts)
     (standing, http), _ = await open_cni(tmp_path / "run", ["passed"])
     assert (standing, (tmp_path / "run/cni-del").is_dir()) == (["passed"], True)
@@ -66,7 +66,7 @@ async def test_many_containers_start_at_once_and_the_watchdog_hears_of_it(
     tmp_path, monkeypatch, nursery, mock_clock
 ):
     monkeypatch.chdir(tmp_path)
-    served, _ = await open_cni(Path(), loop=(loop := Loop()))
+    served, _ = await open_cni(Path(), loop=(loop := Heartbeat()))
     mock_clock.jump(7)
     await nursery.start(served.serve)
     async with AsyncExitStack() as others:

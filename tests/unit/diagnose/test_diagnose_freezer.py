@@ -29,4 +29,4 @@ def test_a_socket_is_held_only_if_all_its_processes_are_frozen(
             (proc / pid / "fd" / str(inode)).symlink_to(f"socket:[{inode}]")
         (cgroups / file.format(f"box{pid}")).parent.mkdir(parents=True)
         (cgroups / file.format(f"box{pid}")).write_text(state)
-    assert [freezer.holding([inode]) for inode in (7, 8, 9, 10)] == ["/box1", "", "", ""]
+    assert [freezer.frozen_cgroup([inode]) for inode in (7, 8, 9, 10)] == ["/box1", "", "", ""]

@@ -1,11 +1,11 @@
 """Fair sharing of slots between clients."""
 
-from meshd.dns.shares import PATIENCE_S, Shares
+from meshd.dns.shares import PATIENCE_S, FairSlots
 
 
 def full(**held):
     evicted = []
-    shares = Shares(sum(held.values()), evicted.append)
+    shares = FairSlots(sum(held.values()), evicted.append)
     assert all(shares.admit(client, f"{client}{n}", 0) for client in held for n in range(held[client]))
     return shares, evicted
 

@@ -125,7 +125,7 @@ def test_names_follow_endpoints_that_change_and_go():
     assert (names.named(BLUE, "web"), names.named(BLUE, "db")) == ((b"2",), (b"1",))
     names.put(b"1", renamed, None)
     names.put(b"2", first, None)
-    assert (names._named, names._at) == ({}, {})
+    assert (names._by_name, names._by_address) == ({}, {})
 
 
 def test_a_name_with_a_dot_stands_before_a_networks_and_an_address_is_told_once_for_five_seconds():

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.docker import binding
 from meshd.docker.binding import (
-    bound,
+    binding_of,
     ensure,
     ensure_subnet,
     keep_all_aux,
@@ -43,7 +43,7 @@ async def test_the_record_has_dockers_subnets_or_else_the_networks_and_is_writte
     wanted = replace(NAMED, subnets=told, aux=("10.1.0.9", "10.1.0.1", "10.1.0.8"), ours=False)
     await bind(host, wanted)
     aux = (bytes((10, 1, 0, 9)), bytes((10, 1, 0, 8)))
-    assert bound(host, NET) == DockerNetwork(NET, item.id, "blue", kept, "", (8, 9), False, aux)
+    assert binding_of(host, NET) == DockerNetwork(NET, item.id, "blue", kept, "", (8, 9), False, aux)
     host.disk.full = True
     assert unsigned(await bind(host, wanted)) == item
 
@@ -108,7 +108,7 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
             nursery.start_soon(bind, host, replace(BY_SUBNET, docker_id=docker_id))
     shared = network_of(host, NET)
     assert (
-        bound(host, NET).network,
+        binding_of(host, NET).network,
         unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, "10.9.0.0/24")),
     ) == (b"", apart)
     await unbind(host, host.features.endpoints.ctx, NET)
@@ -128,7 +128,7 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
 
     await remove_network(host, (await bind(host, BY_SUBNET)).id.hex())
     written = len(host.disk.batches)
-    async with trio.open_nursery() as nursery, host.locks.docker:
+    async with trio.open_nursery() as nursery, host.locks.docker_network_lock:
         for call in (
             (lambda: ensure(host, host.features.networks.cluster_lock, NET))
             if first is ensure
@@ -143,7 +143,7 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
 
 async def test_a_container_does_not_wait_for_another_docker_network(host):
     item = await bind(host, BY_SUBNET)
-    async with host.locks.docker:
+    async with host.locks.docker_network_lock:
         assert unsigned(await ensure(host, host.features.networks.cluster_lock, NET)) == item
 
 
@@ -168,7 +168,7 @@ async def test_an_aux_address_of_dockers_own_ipam_is_refused_where_it_is_in_use(
     await bind(host, replace(NAMED, aux=("10.1.0.8",)))
     with pytest.raises(Conflict, match="in use"):
         await bind(host, replace(NAMED, docker_id=NET2, aux=("10.1.0.7", "10.1.0.8")))
-    assert bound(host, NET2) is None
+    assert binding_of(host, NET2) is None
 
 
 async def test_a_network_made_anew_is_found_among_others_and_needs_only_the_gateways_that_docker_has(host):

@@ -44,7 +44,7 @@ class Docker:
     async def describe(self, name):
         self.data.save(name, running=True)
         owners = {f"docker/{network}/{endpoint}" for endpoint, network in self.running[name]}
-        ids = [id_ for owner in owners for id_ in self.host.attachments.owned(owner)]
+        ids = [id_ for owner in owners for id_ in self.host.attachments.of_owner(owner)]
         facts = ContainerFacts("e", name, sandbox=(id_of(name), "/key"))
         await self.host.features.docker.container_names.requesters.described([facts], ids)
 

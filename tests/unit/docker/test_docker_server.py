@@ -10,7 +10,7 @@ import trio.testing
 
 from meshd.docker.server import DockerServer
 from meshd.http.listen import listen
-from meshd.runtime.watchdog import Loop
+from meshd.runtime.watchdog import Heartbeat
 from tests.support.http_site import Site, parse
 from tests.support.world import World
 
@@ -24,7 +24,7 @@ async def call(path, method, body=b"", length=0):
 
 @pytest.mark.parametrize(("every_s", "within_s"), [(math.inf, 30), (2, 2)])
 async def test_the_socket_comes_once_docker_has_made_its_folder(tmp_path, autojump_clock, every_s, within_s):
-    path, told, loop = tmp_path / "p" / "m.sock", [], Loop(every_s)
+    path, told, loop = tmp_path / "p" / "m.sock", [], Heartbeat(every_s)
     server = DockerServer(World().hosts[0].features.docker.ctx, str(path), [], told.append, loop)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from meshd.endpoints.adopt import adopt, lost
+from meshd.endpoints.adopt import adopt, without_attachment
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS, Key, Kind
 from meshd.networks.networks import create_network
@@ -22,7 +22,7 @@ async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_r
         del one.attachments[each.id]
     for each in ended:
         del one.kernel.links[each.attachment.host_if]
-    assert {*lost(one)} == {each.id for each in made}
+    assert {*without_attachment(one)} == {each.id for each in made}
     await adopt(one.features.endpoints.ctx)
     assert {*one.endpoints} == {each.id for each in here}
     assert one.attachments == {
@@ -33,7 +33,7 @@ async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_r
         )
         for each in here
     }
-    assert lost(one) == []
+    assert without_attachment(one) == []
 
 
 async def test_endpoints_of_other_hosts_and_those_with_an_attachment_are_left_alone():
@@ -43,4 +43,4 @@ async def test_endpoints_of_other_hosts_and_those_with_an_attachment_are_left_al
         await attach(host, AttachRequest("blue", Netns(1, BOOT)))
     one.disk.full = True
     await adopt(one.features.endpoints.ctx)
-    assert (lost(one), len(one.endpoints)) == ([], 2)
+    assert (without_attachment(one), len(one.endpoints)) == ([], 2)

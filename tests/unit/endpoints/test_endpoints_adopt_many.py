@@ -57,11 +57,14 @@ async def test_all_that_a_peer_knows_keep_their_records_and_who_ended_meanwhile_
     made = await lose_all(one, THERE)
     async with one.up() as cluster:
         await cluster.writer.commit([THERE, *map(told_by_peer, made)])
-        assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
+        assert adopt.adoption_pending(cluster, cluster.features.endpoints.adoption)
         end(one, made[1], made[3])
         await in_sync(cluster)
         assert {*cluster.endpoints} == {*cluster.attachments} == {made[0].id, made[2].id}
-        assert (cluster.alarms, adopt.undecided(cluster, cluster.features.endpoints.adoption)) == ({}, False)
+        assert (cluster.alarms, adopt.adoption_pending(cluster, cluster.features.endpoints.adoption)) == (
+            {},
+            False,
+        )
 
 
 async def test_unknown_networks_are_kept_each_until_its_last_container_ends(one, autojump_clock):
@@ -81,9 +84,9 @@ async def test_nothing_is_deleted_while_the_record_of_any_kept_network_is_new(on
     made = await lose_all(one, THERE, networks_too=True)
     async with one.up() as cluster:
         await in_sync(cluster)
-        assert not adopt.undecided(cluster, cluster.features.endpoints.adoption)
+        assert not adopt.adoption_pending(cluster, cluster.features.endpoints.adoption)
         await cluster.writer.commit([made[which].network])
-        assert adopt.undecided(cluster, cluster.features.endpoints.adoption)
+        assert adopt.adoption_pending(cluster, cluster.features.endpoints.adoption)
 
 
 async def test_all_of_the_backup_that_have_ended_since_are_released(one, autojump_clock):

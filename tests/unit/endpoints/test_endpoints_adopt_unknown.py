@@ -7,14 +7,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.addresses.per_family import who_has
+from meshd.addresses.per_family import endpoints_with_address
 from meshd.docker import binding, ipam
 from meshd.docker import driver as docker_driver
 from meshd.docker.protocol import OfEndpoint, ReleaseAddress
 from meshd.endpoints import adopt
 from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.detach import detach, detach_all, release
-from meshd.endpoints.records import following
+from meshd.endpoints.records import next_version
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.networks import networks
@@ -266,7 +266,7 @@ async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released
     web = await lose_network(host)
     async with host.up() as cluster:
         await binding.bind_again(cluster, cluster.writer, "d0c", "10.9.0.3")
-        assert binding.bound(cluster, "d0c") is None
+        assert binding.binding_of(cluster, "d0c") is None
         await binding.bind_again(cluster, cluster.writer, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
@@ -300,7 +300,8 @@ async def test_an_adopted_container_that_restarts_with_its_address_keeps_its_mac
             await host.run(cluster, "other", mac=text_mac(web.endpoint.mac))
         for _ in range(2):
             await detach_all(
-                cluster.features.endpoints.ctx, who_has(cluster, web.network, web.endpoint.ips[0])
+                cluster.features.endpoints.ctx,
+                endpoints_with_address(cluster, web.network, web.endpoint.ips[0]),
             )
             again = await host.run(cluster, "web", ips=(text_ip(web.endpoint.ips[0]),))
             assert (again.endpoint.mac == web.endpoint.mac) != taken
@@ -318,7 +319,7 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
         web = await host.run(cluster, "web")
         plugged = cluster.store.get(Kind.ATTACHMENT, web.id)
         joined = replace(web.attachment, owner=binding.owner("d0c", "earlier"), netns_path="docker:/x")
-        await cluster.writer.commit([following(cluster, cluster.writer, plugged, joined)])
+        await cluster.writer.commit([next_version(cluster, cluster.writer, plugged, joined)])
         if in_backup:
             host.save()
     host.restore()

@@ -4,7 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.endpoints.amend import place, publish_ports, update
+from meshd.endpoints.amend import publish_ports, record_namespace, update
 from meshd.endpoints.detach import detach
 from meshd.errors import Conflict, KernelError, NotFound
 from meshd.kernel.host.sockets import Listener
@@ -38,7 +38,7 @@ async def host():
 
 async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
     was = host.store.get(Kind.ENDPOINT, WEB)
-    assert await waits_for(host.locks.plugging(WEB), rename, host, WEB, "shop", ("www",))
+    assert await waits_for(host.locks.endpoint_lock(WEB), rename, host, WEB, "shop", ("www",))
     body, version = replace(was.body, name="shop", aliases=("www",)), was.version._replace(counter=1)
     assert host.world.hosts[1].store.get(Kind.ENDPOINT, WEB) == replace(
         was, version=version, body=body, seq=2
@@ -47,7 +47,7 @@ async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
 
 async def test_the_namespace_is_noted_in_the_attachment_alone(host):
     was = host.store.get(Kind.ATTACHMENT, WEB)
-    await place(host, host.writer, host.locks, WEB, "docker:a")
+    await record_namespace(host, host.writer, host.locks, WEB, "docker:a")
     body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
     assert host.disk.batches[-1] == [replace(was, version=version, body=body)]
 
@@ -55,8 +55,8 @@ async def test_the_namespace_is_noted_in_the_attachment_alone(host):
 async def test_what_changes_nothing_writes_nothing(host):
     host.disk.batches.clear()
     await rename(host, WEB, "web", ())
-    await place(host, host.writer, host.locks, WEB, "/run/netns/7")
-    await place(host, host.writer, host.locks, b"?" * 16, "/run/netns/7")
+    await record_namespace(host, host.writer, host.locks, WEB, "/run/netns/7")
+    await record_namespace(host, host.writer, host.locks, b"?" * 16, "/run/netns/7")
     await publish_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 

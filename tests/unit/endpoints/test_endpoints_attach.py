@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.addresses.space import prefetch_blocks
 from meshd.endpoints.detach import (
     detach,
@@ -427,7 +427,7 @@ async def test_an_owner_does_not_hand_on_what_it_is_just_giving_out_itself():
     one, two = world.hosts
     network = await made(one)
     one.usage.reserve(network.id, 5, b"e" * 16)  # an attach is under way: nothing is committed yet
-    answer = await answer_for(
+    answer = await grant_or_refuse(
         one.features.addresses.ctx, two.me, BlockAsk(9, network.id, 1, exact=True, start=5)
     )
     assert (answer.request, answer.grants) == (9, ())
@@ -439,7 +439,7 @@ async def test_what_is_asked_for_beyond_the_subnet_is_refused(start, size):
     world = World(2)
     one, two = world.hosts
     network = await made(one)
-    answer = await answer_for(
+    answer = await grant_or_refuse(
         one.features.addresses.ctx, two.me, BlockAsk(9, network.id, size, exact=True, start=start)
     )
     assert answer == BlockAnswer(9, (), "no subnet known to this host contains these addresses")
@@ -450,7 +450,7 @@ async def test_an_owner_answers_only_what_is_on_its_disk():
     one, two = world.hosts
     network = await made(one)
     one.disk.full = True
-    answer = await answer_for(
+    answer = await grant_or_refuse(
         one.features.addresses.ctx, two.me, BlockAsk(9, network.id, 16, exact=False, start=0)
     )
     assert answer.grants == ()
@@ -461,7 +461,7 @@ async def test_an_owner_answers_only_what_is_on_its_disk():
 async def test_only_another_member_is_given_space(stranger):
     (host,) = World().hosts
     network = await made(host)
-    answer = await answer_for(
+    answer = await grant_or_refuse(
         host.features.addresses.ctx, stranger or host.me, BlockAsk(1, network.id, 16, exact=False, start=0)
     )
     assert answer.grants == ()

@@ -187,7 +187,9 @@ async def one_attached():
 
 async def test_a_detach_waits_for_whoever_works_on_the_same_interface():
     host, found = await one_attached()
-    assert await waits_for(host.locks.place((7, "eth0")), detach, host.features.endpoints.ctx, found.id)
+    assert await waits_for(
+        host.locks.interface_lock((7, "eth0")), detach, host.features.endpoints.ctx, found.id
+    )
 
 
 async def test_of_two_detaches_at_once_one_ends_the_record_and_says_so_before_the_link_goes():
@@ -254,7 +256,7 @@ async def test_the_last_local_tombstones_are_kept(monkeypatch):
     await made(host, driver="bridge")
     for _ in range(5):
         await detach(host.features.endpoints.ctx, (await attach(host, ask())).id)
-        kept.append(len(host.store.ended_locals()))
+        kept.append(len(host.store.local_tombstones()))
     assert kept == [1, 2, 3, 1, 2]
 
 
@@ -268,16 +270,16 @@ async def several_attached(count):
 
 async def test_all_places_are_locked_and_then_all_ids_each_in_ascending_order():
     host, ids = await several_attached(6)
-    locked, place, plugging = [], host.locks.place, host.locks.plugging
-    host.locks.place = lambda key: locked.append(key) or place(key)
-    host.locks.plugging = lambda key: locked.append(key) or plugging(key)
+    locked, place, plugging = [], host.locks.interface_lock, host.locks.endpoint_lock
+    host.locks.interface_lock = lambda key: locked.append(key) or place(key)
+    host.locks.endpoint_lock = lambda key: locked.append(key) or plugging(key)
     await detach_all(host.features.endpoints.ctx, sorted(ids, reverse=True))
     assert locked == [(cookie, "eth0") for cookie in range(1, 7)] + sorted(ids)
 
 
 async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_link():
     host, ids = await several_attached(2)
-    async with trio.open_nursery() as nursery, host.locks.place((1, "eth0")):
+    async with trio.open_nursery() as nursery, host.locks.interface_lock((1, "eth0")):
         nursery.start_soon(detach_all, host.features.endpoints.ctx, ids)
         await trio.testing.wait_all_tasks_blocked()
         await detach(host.features.endpoints.ctx, ids[1])

@@ -51,7 +51,7 @@ async def test_a_rebooted_host_attaches_while_the_others_are_off(autojump_clock)
     world = World(2)
     one, two = world.hosts
     await made(one)
-    one.node.freshness.doubt(world.time)
+    one.node.freshness.require_comparison(world.time)
     world.down.add(two.me)
     await attach(one, ask())
     assert len(one.endpoints) == 1
@@ -61,7 +61,7 @@ def test_a_first_sync_that_a_reboot_interrupted_is_still_awaited():
     before = Among(1)
     before.node.freshness.start_empty(before.now)
     after = Among(1, disk=before.store.snapshot())
-    after.node.freshness.doubt(after.now)
+    after.node.freshness.require_comparison(after.now)
     assert after.node.freshness.incomplete
     after.ping(1, agrees=True)
     assert not after.node.freshness.incomplete

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from meshd.endpoints.attach import clear_strays
-from meshd.endpoints.kernel_errors import refusals
+from meshd.endpoints.kernel_errors import failures_of
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, KernelError
 from meshd.kernel.devices.links import PeerSpec
@@ -56,7 +56,9 @@ def link(name):
 async def test_only_what_an_endpoint_needs_on_this_host_counts(host, op, needed):
     found = await attach(host, ask())
     host.reconciler.refused = {link("mo00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
-    assert [*refusals(host.reconciler, found.network, found.attachment)] == [(op, REFUSED_BY_KERNEL)] * needed
+    assert [*failures_of(host.reconciler, found.network, found.attachment)] == [
+        (op, REFUSED_BY_KERNEL)
+    ] * needed
 
 
 @pytest.mark.parametrize(

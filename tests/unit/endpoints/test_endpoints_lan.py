@@ -108,7 +108,7 @@ async def test_a_strangers_address_is_passed_over_and_rests(autojump_clock):
     cluster.kernel.lan.asked = []
     await attach(cluster, ask(cookie=3))
     assert "10.44.0.3" not in cluster.kernel.lan.asked, "it rests, so the next attach does not ask again"
-    told = [event["text"] for event in cluster.events.kept() if event["kind"] == "conflict"]
+    told = [event["text"] for event in cluster.events.recent() if event["kind"] == "conflict"]
     assert told == [f"in use on the LAN: 10.44.0.{n} by {mac.hex(':')}" for n, mac in OTHERS]
 
 
@@ -268,7 +268,7 @@ async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it
     await detach(cluster.features.endpoints.ctx, made.id)
     assert [*cluster.kernel.links] == ["eth0.10"]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lan.sweep, cluster, cluster.features.endpoints.adoption)
+        nursery.start_soon(lan.delete_unused_vlans, cluster, cluster.features.endpoints.adoption)
         await trio.sleep(lan.LEAVING_WAIT_S / 2)
         cluster.kernel.lan.upper = None  # its namespace was being dismantled
     assert cluster.kernel.links == {}
@@ -309,7 +309,7 @@ async def test_an_endpoint_that_lost_its_device_is_attached_again_with_what_it_h
     assert (again.attachment.parent, again.attachment.parent_index) == ("eth0", 12)
     assert cluster.attachments[made.id] == again.attachment
     assert cluster.kernel.links[name].parent == 12
-    assert [event["kind"] for event in cluster.events.kept()][-1] == "endpoint-up"
+    assert [event["kind"] for event in cluster.events.recent()][-1] == "endpoint-up"
 
 
 async def test_one_that_cannot_be_made_again_stays_as_it_is(autojump_clock):
@@ -389,19 +389,19 @@ async def test_a_vlan_sub_interface_is_made_again_with_its_parent_and_not_before
     devices.clear()
     cluster.kernel.links.clear()
     cluster.reconciler.lost = {made.id: WHY}
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert cluster.kernel.links == {}
     devices["eth0"] = msgspec.structs.replace(ETH, up=False)
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert cluster.kernel.links == {}, "a VLAN on what is down is down"
     devices["eth0"] = ETH
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert list(cluster.kernel.links) == ["eth0.10"]
-    await lan.sweep(cluster, cluster.features.endpoints.adoption)
+    await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert list(cluster.kernel.links) == ["eth0.10"], "who lost it still wants it"
     await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.links == {}
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert cluster.kernel.links == {}, "nobody wants it"
 
 
@@ -419,7 +419,7 @@ async def test_a_vlan_sub_interface_that_the_host_uses_by_now_outlasts_its_last_
     await detach(cluster.features.endpoints.ctx, made.id)
     assert list(cluster.kernel.links) == ["eth0.10"]
     devices["eth0.10"] = unused
-    await lan.sweep(cluster, cluster.features.endpoints.adoption)
+    await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
 
@@ -433,10 +433,10 @@ async def test_who_lost_a_device_is_told_of_once_and_released_with_its_namespace
     cluster.reconciler.lost = {made.id: WHY}
     orphans = Orphans(cluster.features.endpoints.ctx)
     for _ in range(2):
-        assert text_of(await orphans.look()) == f"{made.endpoint.name}: {WHY}"
-    assert [event["kind"] for event in cluster.events.kept()].count("endpoint-stale") == 1
+        assert text_of(await orphans.check()) == f"{made.endpoint.name}: {WHY}"
+    assert [event["kind"] for event in cluster.events.recent()].count("endpoint-stale") == 1
     here.unlink()
-    assert text_of(await orphans.look()) == ""
+    assert text_of(await orphans.check()) == ""
     assert made.id not in cluster.endpoints
 
 
@@ -529,10 +529,10 @@ async def test_the_lan_is_asked_three_times_at_most_and_no_question_stays(
 async def test_a_card_that_goes_while_it_is_waited_for_is_waited_for_no_longer(autojump_clock):
     cluster = lab()
     network = await make(cluster, subnets=("10.44.0.0/24", "fd44::/64"), gateways=())
-    card = cluster.kernel.lan.devices["eth0"] = replace(ETH, solicits="soon")
+    nic = cluster.kernel.lan.devices["eth0"] = replace(ETH, solicits="soon")
     after(cluster.reconciler, "in_kernel_thread", cluster.kernel.lan.devices.clear)
-    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None) as where:
-        assert (where.parent, trio.current_time()) == (card, 0.05)
+    async with lan.choose_parent(cluster, cluster.features.endpoints.adoption, network, None) as where:
+        assert (where.parent, trio.current_time()) == (nic, 0.05)
 
 
 async def test_a_strangers_address_is_asked_for_once_although_no_other_is_left(autojump_clock):
@@ -560,8 +560,8 @@ async def test_a_parents_users_are_known_also_where_an_earlier_version_did_not_n
     del cluster.networks[other.id]
     if not noted:
         cluster.attachments[made.id] = replace(made.attachment, parent="")
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
-    assert [await lan.users(cluster, name) for name in ("eth0", "eth1")] == (
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    assert [await lan.networks_on_parent(cluster, name) for name in ("eth0", "eth1")] == (
         [[], ["yard"]] if named else [["yard"], []]
     )
 
@@ -575,9 +575,9 @@ async def test_a_noted_parent_stays_in_use_when_the_default_route_moves_or_goes(
     await make(cluster)
     made = await attach(cluster, ask())
     cluster.kernel.lan.parent = lambda name: replace(ETH, name="eth1")
-    assert [await lan.users(cluster, name) for name in ("eth0", "eth1")] == [["yard"], []]
+    assert [await lan.networks_on_parent(cluster, name) for name in ("eth0", "eth1")] == [["yard"], []]
     cluster.attachments[made.id], cluster.kernel.lan.parent = replace(made.attachment, parent=""), refuse
-    assert await lan.users(cluster, "eth0") == []
+    assert await lan.networks_on_parent(cluster, "eth0") == []
 
 
 @pytest.mark.parametrize(("parent", "may"), [("eth0", False), ("eth0.10", True), ("", True)])
@@ -588,24 +588,26 @@ def test_only_a_vlan_sub_interface_or_an_unnoted_parent_may_be_ours(parent, may)
 async def test_a_vlan_sub_interface_is_kept_while_an_endpoint_is_made_on_it(autojump_clock):
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
-    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None):
-        await lan.sweep(cluster, cluster.features.endpoints.adoption)
+    async with lan.choose_parent(cluster, cluster.features.endpoints.adoption, network, None):
+        await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
         assert [*cluster.kernel.links] == ["eth0.10"]
-    assert await waits_for(cluster.locks.lan, lan.sweep, cluster, cluster.features.endpoints.adoption)
+    assert await waits_for(
+        cluster.locks.parent_lock, lan.delete_unused_vlans, cluster, cluster.features.endpoints.adoption
+    )
     assert cluster.kernel.links == {}
 
 
 async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_adopted(autojump_clock):
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
-    async with lan.place(cluster, cluster.features.endpoints.adoption, network, None):
+    async with lan.choose_parent(cluster, cluster.features.endpoints.adoption, network, None):
         cluster.features.endpoints.adoption.waiting["mu1"] = RunningEndpoint(
             b"e" * 16, network.id, "mu1", "eth0", b"", (), parent="eth0.10"
         )
-    await lan.sweep(cluster, cluster.features.endpoints.adoption)
+    await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert [*cluster.kernel.links] == ["eth0.10"]
     adopt_no_more(cluster, cluster.features.endpoints.adoption)
-    await lan.sweep(cluster, cluster.features.endpoints.adoption)
+    await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
 
@@ -613,12 +615,14 @@ async def test_devices_on_a_parent_are_made_once_and_one_at_a_time(autojump_cloc
     cluster, made = lab(), []
     await make(cluster, parent="eth0.10")
     fake, make_vlan = cluster.kernel.lan, cluster.kernel.lan.make_vlan
-    fake.make_vlan = lambda *said: made.append((*said[:3], cluster.locks.lan.locked())) or make_vlan(*said)
-    fake.make_container_device = lambda device: made.append((device.kind, cluster.locks.lan.locked()))
+    fake.make_vlan = lambda *said: (
+        made.append((*said[:3], cluster.locks.parent_lock.locked())) or make_vlan(*said)
+    )
+    fake.make_container_device = lambda device: made.append((device.kind, cluster.locks.parent_lock.locked()))
     await attach(cluster, ask())
     del fake.devices["eth0.10"]
     for _ in range(2):
-        await Orphans(cluster.features.endpoints.ctx).look()
+        await Orphans(cluster.features.endpoints.ctx).check()
     assert made == [("eth0.10", 2, 10, True), ("macvlan", True), ("eth0.10", 2, 10, True)]
 
 
@@ -661,7 +665,7 @@ async def test_what_the_kernel_refuses_of_vlan_sub_interfaces_fails_neither_hous
     await make(cluster, parent="eth0.10")
     made = await attach(cluster, ask())
     cluster.kernel.lan.parent = refuse
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert await detach(cluster.features.endpoints.ctx, made.id)
 
 
@@ -693,7 +697,7 @@ async def test_a_card_that_is_gone_is_not_made_again_and_a_detach_from_one_lists
     await make(cluster, parent="eth0")
     made = await attach(cluster, ask())
     cluster.kernel.lan.devices, cluster.kernel.lan.vlans = {}, None
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.lan.devices == cluster.kernel.links == {}
 
@@ -702,4 +706,4 @@ async def test_an_overlay_uses_no_parent(autojump_clock):
     cluster = lab()
     await networks.create_network(cluster, NetworkRequest("blue"))
     await attach(cluster, ask("blue"))
-    assert await lan.users(cluster, "eth0") == []
+    assert await lan.networks_on_parent(cluster, "eth0") == []

@@ -34,7 +34,7 @@ async def attached(**parents):
 
 async def test_all_users_of_a_parent_are_named_in_order(autojump_clock):
     cluster, _ = await attached(yard="eth0", lawn="eth1", barn="eth0")
-    assert await lan.users(cluster, "eth0") == ["barn", "yard"]
+    assert await lan.networks_on_parent(cluster, "eth0") == ["barn", "yard"]
 
 
 async def test_neither_an_endpoint_without_a_device_nor_one_on_another_card_is_in_the_way(autojump_clock):
@@ -58,7 +58,7 @@ async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there
     cluster, _ = await attached(yard="eth0.10", lawn="eth1.11", barn="eth0.12", shed="eth0.13")
     fake = cluster.kernel.lan
     fake.devices = {name: fake.devices[name] for name in ("eth0", "eth0.10")}
-    await lan.tend(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
     assert [*fake.devices] == ["eth0", "eth0.10", "eth0.12", "eth0.13"]
 
 
@@ -78,7 +78,7 @@ async def test_the_addresses_of_both_families_are_named_that_somebody_has(holder
         cluster.kernel.lan.devices["eth0"] = replace(ETH, addresses=("10.44.0.9/24", "fd44::9/64"))
     with pytest.raises(Conflict):
         await attach(cluster, ask(ips=ips))
-    (_created, event), mac = cluster.events.kept(), holder.hex(":")
+    (_created, event), mac = cluster.events.recent(), holder.hex(":")
     assert (event["network"], event["text"]) == (
         "yard",
         f"in use on the LAN: 10.44.0.9 by {mac}, fd44::9 by {mac}",

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.endpoints import amend
 from meshd.endpoints.detach import detach
-from meshd.endpoints.records import following
+from meshd.endpoints.records import next_version
 from meshd.model import Item, Kind, Released, Version
 from meshd.networks import networks
 from meshd.plan import names
@@ -149,5 +149,5 @@ async def test_a_change_after_a_restore_never_repeats_a_version(here, autojump_c
     for _ in range(2):
         async with here.up() as cluster:
             item = cluster.store.get(Kind.ENDPOINT, adopted_id(cluster))
-            versions.add(following(cluster, cluster.writer, item, item.body).version)
+            versions.add(next_version(cluster, cluster.writer, item, item.body).version)
     assert len(versions) == 2

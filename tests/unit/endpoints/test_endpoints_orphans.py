@@ -24,7 +24,7 @@ async def orphaned(count=1):
 @pytest.mark.parametrize(("count", "more"), [(5, []), (7, ["and 2 more endpoints"])])
 async def test_five_are_named_and_the_others_counted(autojump_clock, count, more):
     cluster, _ = await orphaned(count)
-    assert (text_of(await Orphans(cluster.features.endpoints.ctx).look())).split("; ") == [
+    assert (text_of(await Orphans(cluster.features.endpoints.ctx).check())).split("; ") == [
         f"e{n}: no parent" for n in range(5)
     ] + more
 
@@ -33,21 +33,21 @@ async def test_five_are_named_and_the_others_counted(autojump_clock, count, more
 async def test_one_whose_record_is_gone_is_not_named(autojump_clock, record):
     cluster, made = await orphaned()
     del getattr(cluster, record)[made.id]
-    assert text_of(await Orphans(cluster.features.endpoints.ctx).look()) == ""
+    assert text_of(await Orphans(cluster.features.endpoints.ctx).check()) == ""
 
 
 async def test_each_loss_of_the_device_is_an_event(autojump_clock):
     cluster, made = await orphaned()
     orphans = Orphans(cluster.features.endpoints.ctx)
     for cluster.reconciler.lost in ({made.id: "first"}, {}, {made.id: "second"}):
-        await orphans.look()
-    told = [(e["id"], e["why"]) for e in cluster.events.kept() if e["kind"] == "endpoint-stale"]
+        await orphans.check()
+    told = [(e["id"], e["why"]) for e in cluster.events.recent() if e["kind"] == "endpoint-stale"]
     assert told == [(made.id.hex(), "first"), (made.id.hex(), "second")]
 
 
 async def test_a_device_is_renewed_under_its_lock_and_with_the_warnings_of_its_parent(autojump_clock):
     cluster, made = await orphaned()
-    assert await waits_for(cluster.locks.plugging(made.id), attach, cluster, ask(cookie=1))
+    assert await waits_for(cluster.locks.endpoint_lock(made.id), attach, cluster, ask(cookie=1))
     assert (await attach(cluster, ask(cookie=1))).warnings == made.warnings != ()
 
 
@@ -79,8 +79,8 @@ async def test_each_is_released_with_its_namespace_or_else_an_event(autojump_clo
     ids = [*cluster.reconciler.lost]
     for id_ in ids[2:]:
         cluster.attachments[id_] = replace(cluster.attachments[id_], netns_path=str(tmp_path / "gone"))
-    await Orphans(cluster.features.endpoints.ctx).look()
-    told = {bytes.fromhex(e["id"]) for e in cluster.events.kept() if e["kind"] == "endpoint-stale"}
+    await Orphans(cluster.features.endpoints.ctx).check()
+    told = {bytes.fromhex(e["id"]) for e in cluster.events.recent() if e["kind"] == "endpoint-stale"}
     assert told == {*cluster.endpoints} == {*ids[:2]}
 
 
@@ -89,5 +89,5 @@ async def test_a_device_is_renewed_on_the_card_that_has_the_default_route_by_now
     cluster.kernel.lan.parent = lambda name: replace(ETH, name="eth1", index=3)
     await attach(cluster, ask(cookie=1))
     assert cluster.attachments[made.id] == replace(made.attachment, parent="eth1", parent_index=3)
-    event = cluster.events.kept()[-1]
+    event = cluster.events.recent()[-1]
     assert (event["kind"], event["id"]) == ("endpoint-up", made.id.hex())

@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.endpoints.detach import detach
-from meshd.endpoints.propagation import WAIT_S, Propagation, away
+from meshd.endpoints.propagation import WAIT_S, Propagation, unreachable_hosts
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict
 from meshd.messages import News, RowsAsk, RowsTold
@@ -53,10 +53,10 @@ async def test_the_hosts_on_the_network_are_asked_and_the_last_word_ends_the_wai
         @nursery.start_soon
         async def answers():
             await trio.sleep(0.01)
-            reach.told(two.me, RowsTold(item.id, item.seq + 1))  # of another write of it
-            reach.told(b"?" * 16, RowsTold(item.id, item.seq))
+            reach.handle_ack(two.me, RowsTold(item.id, item.seq + 1))  # of another write of it
+            reach.handle_ack(b"?" * 16, RowsTold(item.id, item.seq))
             await trio.sleep(0.01)
-            reach.told(two.me, RowsTold(item.id, item.seq))
+            reach.handle_ack(two.me, RowsTold(item.id, item.seq))
 
         silent, took = await waited(reach, item.id)
     assert silent == []
@@ -84,7 +84,7 @@ async def test_the_wait_goes_on_while_hosts_keep_answering(nursery, autojump_clo
     async def answers():
         for host in others[:-1]:
             await trio.sleep(0.8 * WAIT_S)
-            reach.told(host.me, RowsTold(item.id, item.seq))
+            reach.handle_ack(host.me, RowsTold(item.id, item.seq))
 
     assert await reach.wait(found.id) == [others[-1].me]
 
@@ -122,20 +122,20 @@ async def test_two_that_wait_for_one_endpoint_are_both_told(world, autojump_cloc
         nursery.start_soon(waits)
         nursery.start_soon(waits)
         await trio.sleep(0.01)
-        reach.told(two.me, RowsTold(item.id, item.seq))
+        reach.handle_ack(two.me, RowsTold(item.id, item.seq))
     assert took == [([], pytest.approx(0.01))] * 2
 
 
 async def test_hosts_on_an_overlay_whose_daemon_is_not_there_are_named(world):
     one, two, three = world.hosts
     endpoint = world.found[0].id
-    assert away(one, endpoint) == []
+    assert unreachable_hosts(one, endpoint) == []
     for gone in (two, three):
         one.sees(gone, Rank.FAILED)
-    assert away(one, endpoint) == [two.me]
+    assert unreachable_hosts(one, endpoint) == [two.me]
     facts = one.members[two.me].facts
     one.knows(b"n" * 16, Rank.ALIVE, facts)
-    assert away(one, endpoint) == [], "set up anew"
+    assert unreachable_hosts(one, endpoint) == [], "set up anew"
 
 
 async def test_nobody_is_waited_for_who_is_down_or_not_on_the_network(world, autojump_clock):
@@ -176,7 +176,7 @@ async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_a
     one, two, _ = world.hosts
     reach, item = Propagation(two), item_of(world)
     settled = two.reconciler.settles
-    await reach.asked(one.me, RowsAsk(item.id, item.seq))
+    await reach.handle_request(one.me, RowsAsk(item.id, item.seq))
     assert two.reconciler.settles == settled + 1
     assert world.said == [(one.me, [RowsTold(item.id, item.seq)])]
     world.said.clear()
@@ -185,9 +185,9 @@ async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_a
         (one.me, item.id, item.seq + 1),
         (one.me, b"?" * 16, 1),
     ):
-        await reach.asked(peer, RowsAsk(endpoint, seq))
+        await reach.handle_request(peer, RowsAsk(endpoint, seq))
     await detach(one.features.endpoints.ctx, item.id)
-    await reach.asked(one.me, RowsAsk(item.id, item.seq))
+    await reach.handle_request(one.me, RowsAsk(item.id, item.seq))
     assert world.said == []
 
 
@@ -202,7 +202,7 @@ async def test_a_host_that_has_answered_is_not_asked_again_and_the_other_every_t
         asked[to].append(round(trio.current_time(), 3))
         assert len(asked[to]) < 9
         if to == two.me:
-            reach.told(to, RowsTold(item.id, item.seq))
+            reach.handle_ack(to, RowsTold(item.id, item.seq))
 
     one.peers.send = send
     assert await waited(reach, item.id) == ([three.me], 0.5)
@@ -212,16 +212,16 @@ async def test_a_host_that_has_answered_is_not_asked_again_and_the_other_every_t
 async def test_nobody_is_away_who_is_no_member_or_where_the_network_is_the_lan(world):
     one, two, _ = world.hosts
     found, was = world.found[0], one.members.pop(two.me)
-    assert away(one, found.id) == []
+    assert unreachable_hosts(one, found.id) == []
     one.knows(two.me, Rank.FAILED, was.facts)
     one.networks[found.network.id] = replace(found.network.body, driver="macvlan")
-    assert away(one, found.id) == []
+    assert unreachable_hosts(one, found.id) == []
 
 
 async def test_a_tombstone_is_not_said_to_be_in_the_kernel(world):
     one, two, _ = world.hosts
     await detach(one.features.endpoints.ctx, world.found[0].id)
-    await Propagation(two).asked(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
+    await Propagation(two).handle_request(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
     assert world.said == []
 
 
@@ -248,4 +248,4 @@ async def test_silent_hosts_and_those_that_are_away_are_named_in_the_order_of_th
     assert await Propagation(one).wait(found.id) == ids
     for id_ in ids:
         one.knows(id_, Rank.FAILED, one.members[id_].facts)
-    assert away(one, found.id) == ids
+    assert unreachable_hosts(one, found.id) == ids

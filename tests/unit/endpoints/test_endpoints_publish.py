@@ -5,7 +5,7 @@ import trio
 
 from meshd.config import parse
 from meshd.endpoints.detach import detach
-from meshd.endpoints.publish import Choice, PortsInUse, choose, read, reserved, unfit
+from meshd.endpoints.publish import Choice, PortsInUse, choose, read, reserved, unsupported_error
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.kernel.firewall.nft import ForeignPort
@@ -312,4 +312,7 @@ async def test_a_port_that_is_published_on_two_addresses_must_be_free_on_both(ad
 
 def test_ports_are_published_on_every_network_that_is_not_the_lan():
     drivers = ("overlay", "bridge", "macvlan", "ipvlan")
-    assert [each for each in drivers if unfit(Network("blue", each, ())) is None] == ["overlay", "bridge"]
+    assert [each for each in drivers if unsupported_error(Network("blue", each, ())) is None] == [
+        "overlay",
+        "bridge",
+    ]

@@ -29,7 +29,7 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
     (host,) = world.hosts
     network = await dual(world)
     first = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
-    half = next(ip for ip in first.allotted.ips if len(ip) == 16)
+    half = next(ip for ip in first.allocation.ips if len(ip) == 16)
     elsewhere = ip_network("fd00:1::ff00/120")
     assert ip_address(half) not in elsewhere
     second = await reserved.reserve(host.features.endpoints.ctx, network, V6, half, elsewhere)
@@ -37,7 +37,7 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
     third = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
     fourth = await reserved.reserve(host.features.endpoints.ctx, network, V6, None, elsewhere)
     assert fourth.endpoint != third.endpoint, "any address must be in the range"
-    assert all(ip_address(ip) in elsewhere for ip in fourth.allotted.ips if len(ip) == 16)
+    assert all(ip_address(ip) in elsewhere for ip in fourth.allocation.ips if len(ip) == 16)
 
 
 async def test_an_address_whose_endpoint_never_comes_is_free_again():
@@ -69,7 +69,7 @@ async def reserve(host, subnet, want=None, within=None, network=None):
 
 
 def ips(reservation):
-    return [text_ip(ip) for ip in reservation.allotted.ips]
+    return [text_ip(ip) for ip in reservation.allocation.ips]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ async def test_the_other_half_is_that_of_the_newest_reservation_on_the_same_netw
     _, newest = [await reserve(host, V4) for _ in range(2)]
     await reserve(host, ip_network("10.2.0.0/24"), network=red)
     assert (await reserve(host, V6)).endpoint == newest.endpoint
-    assert reserved.find(host.locks, red.id, newest.allotted.ips) == []
+    assert reserved.find(host.locks, red.id, newest.allocation.ips) == []
 
 
 async def test_an_address_is_of_the_subnet_that_is_asked_for_until_that_is_full(host):
@@ -123,8 +123,8 @@ async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_no
 async def test_a_reservation_is_taken_or_dropped_once_and_alone(host):
     taken, dropped, kept = [await reserve(host, V4) for _ in range(3)]
     for expected in (taken, None):
-        assert await reserved.take(host.features.endpoints.ctx, host.blue, taken.allotted.ips) == expected
-        reserved.drop(host, host.features.endpoints.adoption, host.blue.id, dropped.allotted.ips[0])
+        assert await reserved.take(host.features.endpoints.ctx, host.blue, taken.allocation.ips) == expected
+        reserved.drop(host, host.features.endpoints.adoption, host.blue.id, dropped.allocation.ips[0])
     assert ([*host.locks.reserved.values()], free_counts(host)) == ([kept], {host.blue.id: 2})
 
 
@@ -154,8 +154,8 @@ async def test_an_address_without_a_counterpart_gets_one_of_the_other_family_whe
     assert [
         len(ip)
         for ip in (
-            await reserved.take(host.features.endpoints.ctx, host.blue, alone.allotted.ips)
-        ).allotted.ips
+            await reserved.take(host.features.endpoints.ctx, host.blue, alone.allocation.ips)
+        ).allocation.ips
     ] == [
         4,
         16,

@@ -43,7 +43,7 @@ def singles_root() -> bytes:
     book = GrantBook()
     first = grant_item(Grant(material.NET, 0, 4096, material.A, material.A, NO_PARENT, (material.B,)))
     book.add(first)
-    root = singles.root(book, material.NET)
+    root = singles.root_grant(book, material.NET)
     return root.id if root is not None else b""
 
 
@@ -61,11 +61,11 @@ def derived() -> dict[str, bytes]:
             material.A * 2, hostkeys.public_key(material.B * 2), (material.A, material.B)
         ),
         "tunnel-key": hostkeys.public_key(hostkeys.tunnel_secret(material.A * 2)),
-        "expulsion": hostkeys.expulsion(material.A, material.B, 1),
+        "expulsion": hostkeys.expulsion_text(material.A, material.B, 1),
         "proof": proofs.Signer(material.A * 2).sign(material.ITEMS["network"], b"stamp 01").body.proof,
         "roll-text": rolls.text(material.A, material.END, rolls.roll_id(material.ROLL)),
         "roll-hashes": rolls.roll_id(
-            rolls.make(
+            rolls.build_roll(
                 material.END,
                 material.SESSION,
                 [material.A],
@@ -78,7 +78,8 @@ def derived() -> dict[str, bytes]:
         "digest": store.digest,
         "bucket-hashes": store.digests.hashes(4),
         "deed-id": grant_id(material.GRANT),
-        "singles": singles.singles_of(material.NET) + singles.place_of(material.V6).to_bytes(8, "big"),
+        "singles": singles.pseudo_network_id(material.NET)
+        + singles.grant_index_of(material.V6).to_bytes(8, "big"),
         "singles-root": singles_root(),
         "overlay-bridge-name": names.bridge(material.NET).encode(),
         "bridge-name": names.bridge(material.NET).encode(),
@@ -114,8 +115,8 @@ def datagrams() -> dict[str, bytes]:
     return {
         "data": here.seal(material.B, material.PLAINTEXT),
         "hello": here.hello(0.0),
-        "key-ask": key_exchange.seal_question(Type.KEY_ASK, 0, *asked),
-        "join-ask": key_exchange.seal_question(Type.JOIN_ASK, material.KEY.id, *asked),
+        "key-ask": key_exchange.seal_request(Type.KEY_ASK, 0, *asked),
+        "join-ask": key_exchange.seal_request(Type.JOIN_ASK, material.KEY.id, *asked),
         "key-give": key_exchange.seal_answer(
             shared, material.QUESTION.question, Answer.IN_USE, material.GIVEN, nonce
         ),

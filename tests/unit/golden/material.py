@@ -79,7 +79,7 @@ from meshd.model import (
     Unchecked,
     Version,
 )
-from meshd.wire.key_exchange import Question, VersionedKey
+from meshd.wire.key_exchange import KeyRequest, VersionedKey
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.seal import Sealer
 
@@ -325,7 +325,7 @@ KEY = RingKey(0x3F2A, bytes(range(32)))
 PLAINTEXT = b"what is sealed in the golden datagrams"
 
 
-NONCE, QUESTION = b"\xa8" * 12, Question(b"\xa9" * 16, Version(1, 1_790_000_000_003, B), b"\xaa" * 32)
+NONCE, QUESTION = b"\xa8" * 12, KeyRequest(b"\xa9" * 16, Version(1, 1_790_000_000_003, B), b"\xaa" * 32)
 GIVEN = VersionedKey(Version(1, 1_790_000_000_004, A), KEY, B, b"\xa4" * 64)
 
 
@@ -341,5 +341,5 @@ def sealer(host: bytes, session: bytes) -> Sealer:
         lambda _: 0,
     )
     other = (B, B[::-1]) if host == A else (A, SESSION)
-    made.learn(*other)
+    made.set_session(*other)
     return made

@@ -59,9 +59,9 @@ def test_what_a_host_of_that_version_sent_is_opened(folder) -> None:
     assert (greeting.host, greeting.session) == (material.A, material.SESSION)
     assert greeting.incarnation == 1_790_000_000_000
     for name in ("key-ask", "join-ask"):
-        assert key_exchange.asker_of(vectors[name]) == material.A
-        assert key_exchange.open_question(material.KEY.secret, vectors[name]) == material.QUESTION
-    assert key_exchange.question_of(vectors["key-give"]) == material.QUESTION.question
+        assert key_exchange.requester_of(vectors[name]) == material.A
+        assert key_exchange.open_request(material.KEY.secret, vectors[name]) == material.QUESTION
+    assert key_exchange.request_id_of(vectors["key-give"]) == material.QUESTION.question
     said = key_exchange.open_answer(material.KEY.secret, vectors["key-give"])
     assert said == (key_exchange.Answer.IN_USE, material.GIVEN)
 

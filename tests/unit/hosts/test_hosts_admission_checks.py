@@ -14,7 +14,7 @@ JOIN = "meshctl join TOKEN"
 
 
 def said(host):
-    admission_checks.look(host)
+    admission_checks.update_alarm(host)
     return host.alarms.get(admission_checks.REFUSED.code, "")
 
 
@@ -33,7 +33,7 @@ def said(host):
 )
 def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words, command):
     host, other = keyed(tmp_path, 2)
-    host.node.ring_talk.refusal = Refusal(Reply(answer, other.me), host.clock.now())
+    host.node.key_exchange.refusal = Refusal(Reply(answer, other.me), host.clock.now())
     assert said(host).startswith(words)
     assert said(host).endswith(command)
     host.node.heard_at = host.clock.now() + 1
@@ -51,7 +51,7 @@ def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words,
 )
 def test_join_is_told_the_cause_of_a_refusal(tmp_path, answer, by_member, cause):
     host, other = keyed(tmp_path, 2)
-    host.node.ring_talk.refusal = Refusal(Reply(answer, other.me if by_member else b""), host.clock.now())
+    host.node.key_exchange.refusal = Refusal(Reply(answer, other.me if by_member else b""), host.clock.now())
     found = admission_checks.join_refusal(host)
     assert (found and found.cause) == cause
     assert found is None or f"{found.error}; {found.hint}" == said(host)
@@ -63,7 +63,7 @@ def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp
     assert said(host) == ""
     host.world.time += admission_checks.UNANSWERED_S
     assert "never admitted: no seed has answered (192.0.2.9:7947)" in said(host)
-    host.node.use_seeds([host.node.greetings.own])
+    host.node.use_seeds([host.node.hello_schedule.own])
     assert said(host) == ""
 
 
@@ -71,7 +71,7 @@ def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp
 def test_a_host_that_cannot_read_a_member_says_that_its_key_may_be_outdated(tmp_path, source, outdated):
     host, _ = keyed(tmp_path, 2)
     host.world.time += admission_checks.UNANSWERED_S
-    host.node.ring_talk.unreadable(Address(source, 7947), host.clock.now())
+    host.node.key_exchange.note_unknown_key(Address(source, 7947), host.clock.now())
     assert ("key may be outdated" in said(host)) == outdated
 
 

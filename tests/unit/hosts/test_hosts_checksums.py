@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.hosts import checksums
-from meshd.hosts.checksums import ALARM, OFFLOAD_TRIES, Offload, answered, trial, trouble
+from meshd.hosts.checksums import ALARM, OFFLOAD_TRIES, Offload, check_path, checksum_alarm, is_answered
 from meshd.kernel.host.offload import Device
 from meshd.model import Attachment, Endpoint, text_ip
 from meshd.networks import networks
@@ -49,7 +49,7 @@ async def test_wrong_is_only_what_fails_again_and_again_while_packets_without_a_
     whole, bare, outcome
 ):
     ask, _ = kernel(whole=whole, bare=bare)
-    assert await trial(b"\x0a\0\0\1", b"\x0a\0\0\2", ask) == outcome
+    assert await check_path(b"\x0a\0\0\1", b"\x0a\0\0\2", ask) == outcome
 
 
 async def overlay(*, host_access=True, hosts=3):
@@ -77,13 +77,13 @@ async def test_each_living_host_has_its_turn_by_the_addresses_that_hosts_have_th
     ask, asked = kernel(whole=[True])
     for _ in range(6):
         world.time += 5
-        await offload.look(first, ask)
+        await offload.check_next_host(first, ask)
     assert sorted(one[:2] for one in asked[:4]) == sorted(one[:2] for one in {*asked}) == [
         ("10.1.0.11", "10.1.0.12"), ("10.1.0.11", "10.1.0.13"), ("fd01::1", "fd01::2"), ("fd01::1", "fd01::3"),
     ]  # fmt: skip
     assert (offload.outcome, offload.detail(first.host_name)) == ("right", "right at host2, host3")
     world.down |= {second.me, third.me}
-    await offload.look(first, ask)
+    await offload.check_next_host(first, ask)
     assert offload.outcome == "untested"
 
 
@@ -91,7 +91,7 @@ async def test_nothing_is_tried_where_the_host_itself_is_on_no_overlay():
     world = await overlay(host_access=False)
     ask, asked = kernel(whole=[True])
     offload = Offload()
-    await offload.look(world.hosts[0], ask)
+    await offload.check_next_host(world.hosts[0], ask)
     assert (asked, offload.outcome) == ([], "untested")
     assert (
         offload.detail(str)
@@ -103,7 +103,7 @@ async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until
     world = await overlay(hosts=2)
     (first, _), offload = world.hosts, Offload()
     offload.devices = [CARD, Device("vlan7", "", ())]
-    await offload.look(first, kernel(whole=[False], bare=[True])[0])
+    await offload.check_next_host(first, kernel(whole=[False], bare=[True])[0])
     assert offload.outcome == "wrong"
     assert first.alarms[ALARM.code] == (
         "overlay packets sent through eth0 (vmxnet3), vlan7 arrive at host2 with wrong checksums: "
@@ -112,15 +112,15 @@ async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until
     )
     offload.devices = [msgspec.structs.replace(CARD, active=())]
     world.time += 5
-    await offload.look(first, kernel(whole=[False], bare=[True])[0])
+    await offload.check_next_host(first, kernel(whole=[False], bare=[True])[0])
     assert first.alarms[ALARM.code].endswith(
         "no NIC on this host has checksum offload enabled: check the devices between the hosts"
     )
     world.time += 5
-    await offload.look(first, kernel(whole=[True])[0])
+    await offload.check_next_host(first, kernel(whole=[True])[0])
     assert offload.outcome == "wrong"  # by the other family, which was not tried anew yet
     world.time += 5
-    await offload.look(first, kernel(whole=[True])[0])
+    await offload.check_next_host(first, kernel(whole=[True])[0])
     assert ALARM.code not in first.alarms
 
 
@@ -133,7 +133,7 @@ async def test_the_family_is_named_where_the_other_one_fares_otherwise():
 
     for _ in range(4):
         world.time += 5
-        await offload.look(first, ask)
+        await offload.check_next_host(first, ask)
     assert (
         offload.detail(first.host_name)
         == "wrong at host2 (IPv6), host3 (IPv6); right at host2 (IPv4), host3 (IPv4)"
@@ -145,7 +145,7 @@ async def test_the_family_is_named_where_the_other_one_fares_otherwise():
 
 async def test_a_verdict_of_wrong_takes_four_packets_of_each_kind():
     ask, asked = kernel(whole=[False], bare=[True])
-    await trial(bytes(4), bytes(4), ask)
+    await check_path(bytes(4), bytes(4), ask)
     assert [checksum for *_, checksum in asked] == [True, False] * 4
 
 
@@ -156,7 +156,7 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
         times.append(trio.current_time())
         return True
 
-    monkeypatch.setattr(checksums, "answered", ask)
+    monkeypatch.setattr(checksums, "is_answered", ask)
     with trio.move_on_after(11):
         await Offload().run(world.hosts[0])
     assert times == [0, 5, 10]
@@ -178,14 +178,14 @@ async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, their
     host.endpoints[b"\2" * 16] = replace(host.endpoints[b"\2" * 16], **theirs)
     ask, asked = kernel(whole=[True])
     for _ in range(2):
-        await offload.look(host, ask)
+        await offload.check_next_host(host, ask)
     assert {target for _, target, _ in asked} == tried
 
 
 async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named():
     host, offload = (await overlay(hosts=6)).hosts[0], Offload()
     for _ in range(10):
-        await offload.look(host, kernel(whole=[False], bare=[False])[0])
+        await offload.check_next_host(host, kernel(whole=[False], bare=[False])[0])
     assert (offload.detail(host.host_name), host.alarms) == (
         "no answer from host2, host3, host4, host5 and 1 more",
         {},
@@ -193,8 +193,8 @@ async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named
 
 
 def test_the_remedy_has_a_command_for_each_card():
-    assert "off && ethtool -K eth1 " in trouble([CARD, replace(CARD, name="eth1")], ["host2"]).remedy
-    assert "sent through this host arrive at host2" in trouble([], ["host2"]).summary
+    assert "off && ethtool -K eth1 " in checksum_alarm([CARD, replace(CARD, name="eth1")], ["host2"]).remedy
+    assert "sent through this host arrive at host2" in checksum_alarm([], ["host2"]).summary
 
 
 @pytest.mark.parametrize("replies", [True, False])
@@ -213,7 +213,7 @@ async def test_a_service_that_has_the_port_counts_only_where_it_replies(monkeypa
         async with trio.open_nursery() as nursery:
             if replies:
                 nursery.start_soon(echo)
-            assert await answered(bytes((127, 0, 0, 2)), loopback, offload=True) is replies
+            assert await is_answered(bytes((127, 0, 0, 2)), loopback, offload=True) is replies
 
 
 async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeypatch):
@@ -223,7 +223,7 @@ async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeyp
         monkeypatch.setattr(checksums, "OFFLOAD_PORT", service.getsockname()[1])
         monkeypatch.setattr(checksums, "OFFLOAD_ANSWER_S", 0)
         monkeypatch.setattr(trio.socket, "socket", lambda *_: trio.socket.from_stdlib_socket(sender.dup()))
-        await answered(loopback, loopback, offload=False)
+        await is_answered(loopback, loopback, offload=False)
         assert sender.getsockopt(socket.SOL_SOCKET, so_no_check)
 
 
@@ -234,7 +234,7 @@ async def test_this_hosts_one_address_is_found_among_those_of_its_containers():
         host.endpoints[bytes([number]) * 16] = replace(own, ifname="eth0")
     host.endpoints[b"\1" * 16] = replace(own, ips=own.ips[1:])
     ask, asked = kernel(whole=[True])
-    await offload.look(host, ask)
+    await offload.check_next_host(host, ask)
     assert asked == [("fd01::1", "fd01::2", True)]
 
 
@@ -244,5 +244,5 @@ async def test_a_host_that_is_back_is_tried_first():
     last = max(host.me for host in world.hosts[1:])
     for world.down in [set()] * 4 + [{last}, set()]:
         world.time += 5
-        await offload.look(world.hosts[0], ask)
+        await offload.check_next_host(world.hosts[0], ask)
     assert asked[4:] == [asked[0], asked[2]]

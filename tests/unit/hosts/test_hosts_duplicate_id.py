@@ -80,7 +80,7 @@ async def test_only_its_own_identity_with_the_clusters_key_tells_a_copy_that_it_
         async with trio.open_nursery() as nursery:
             if host is not None:
                 nursery.start_soon(answer, asked, host, ring)
-            assert await duplicate_id.answers(asking, ME, RING, there) == found
+            assert await duplicate_id.duplicate_answers(asking, ME, RING, there) == found
             nursery.cancel_scope.cancel()
 
 
@@ -93,7 +93,7 @@ async def test_an_address_without_a_route_is_asked_four_times_and_is_no_twins(au
             raise OSError(errno.ENETUNREACH, "no route")
 
     with NoRoute(type=socket.SOCK_DGRAM) as udp:
-        assert not await duplicate_id.answers(udp, ME, RING, THERE)
+        assert not await duplicate_id.duplicate_answers(udp, ME, RING, THERE)
     assert (asked, trio.current_time()) == ([THERE] * 4, pytest.approx(1.6))
 
 
@@ -105,6 +105,6 @@ def test_another_port_is_another_address():
 def test_the_daemon_that_came_second_gives_way_and_the_other_raises_an_alarm(yields):
     (host,), spawned = World().hosts, []
     host.tasks.spawn = lambda *job: spawned.append(job)
-    duplicate_id.found(host, Cloned(b"s" * 16, record(THERE).body, yields))
-    assert spawned == [(duplicate_id.give_way, host.settings.host.state_dir, "192.0.2.2")] * yields
+    duplicate_id.handle_duplicate(host, Cloned(b"s" * 16, record(THERE).body, yields))
+    assert spawned == [(duplicate_id.stop_as_copy, host.settings.host.state_dir, "192.0.2.2")] * yields
     assert [*host.alarms] == ["cloned"] * (not yields)

@@ -8,7 +8,7 @@ from meshd.hosts import expel, ringkeys
 from meshd.model import Forgotten, Item, Kind, Rank, Version
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
-from meshd.wire.hostkeys import expulsion
+from meshd.wire.hostkeys import expulsion_text
 from meshd.wire.rolls import Keys
 from tests.sim.world import OPERATOR
 from tests.unit.hosts.keyed import keyed, know, signed
@@ -106,7 +106,7 @@ async def test_a_host_is_expelled_though_one_whose_clock_is_ahead_has_forgotten_
 
 async def test_a_host_that_lacks_the_roll_of_an_expulsion_makes_no_key_until_it_is_repeated(tmp_path):
     host, _, thief = keyed(tmp_path)
-    signature = OPERATOR.sign(expulsion(host.cluster_id, thief.me, 1))
+    signature = OPERATOR.sign(expulsion_text(host.cluster_id, thief.me, 1))
     body = Forgotten("host3", "host2", 1, 1, signature, b"r" * 16)
     host.take(Item(Kind.FORGOTTEN, thief.me, Version(1, 1, OTHER), body))
     with pytest.raises(Unavailable, match="has not received all records"):
@@ -144,8 +144,8 @@ async def test_further_hosts_are_left_off_the_roll_on_request_also_afterwards(tm
     draft = expel.draft(host, "host4", ["host2"])
     assert ([each.name for each in draft.staying], draft.left_out) == (["host1", "host3"], ["host2", "sold"])
     await expel.expel(host, host.features.hosts.ring_file, signed(draft))
-    assert [host.node.authority.member(each.me) for each in (second, third)] == [False, True]
+    assert [host.node.authority.is_member(each.me) for each in (second, third)] == [False, True]
     key = host.node.ring.key
     await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host4", ["host3"])))
-    assert not host.node.authority.member(third.me)
+    assert not host.node.authority.is_member(third.me)
     assert key not in host.node.sealer.keyring.keys

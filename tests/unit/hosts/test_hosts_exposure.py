@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from meshd.config import parse
-from meshd.hosts.exposure import exposed, secrets
+from meshd.hosts.exposure import exposure_alarm, secret_files
 
 
 @pytest.fixture
@@ -14,25 +14,25 @@ def files(tmp_path):
     settings = parse(
         f'[host]\nstate_dir = "{tmp_path}/state"\n[gossip]\nkeyring = "{tmp_path}/keyring"\n', "f"
     )
-    for file in secrets(settings):
+    for file in secret_files(settings):
         file.write_text("secret")
         file.chmod(0o600)
-    return secrets(settings)
+    return secret_files(settings)
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o644])
 def test_a_secret_that_others_may_open_is_told_until_it_is_closed(files, mode):
-    assert exposed(files) is None
+    assert exposure_alarm(files) is None
     for file in files:
         file.chmod(mode)
-        assert f"can open {file} (mode {mode:04o})" in exposed(files).summary
+        assert f"can open {file} (mode {mode:04o})" in exposure_alarm(files).summary
         file.chmod(0o400)
-    assert exposed(files) is None
+    assert exposure_alarm(files) is None
 
 
 def test_one_that_is_not_there_is_nobodys_to_read(files):
     files[0].unlink()
-    assert exposed(files) is None
+    assert exposure_alarm(files) is None
 
 
 def test_both_keyrings_and_the_identity_are_secrets_and_all_open_ones_are_named(files, tmp_path):
@@ -40,6 +40,6 @@ def test_both_keyrings_and_the_identity_are_secrets_and_all_open_ones_are_named(
     for file in files:
         file.chmod(0o602)
     files[0].unlink()
-    assert f"{files[1]} (mode 0602), {files[2]} (mode 0602)," in exposed(files).summary
-    subprocess.run(["sh", "-c", exposed(files).remedy], check=True)
-    assert exposed(files) is None
+    assert f"{files[1]} (mode 0602), {files[2]} (mode 0602)," in exposure_alarm(files).summary
+    subprocess.run(["sh", "-c", exposure_alarm(files).remedy], check=True)
+    assert exposure_alarm(files) is None

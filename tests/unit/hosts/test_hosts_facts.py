@@ -39,10 +39,10 @@ def test_a_hosts_record_has_its_settings_its_card_and_the_address_that_leads_to_
     host.settings = parse(
         '[gossip]\nadvertise = "192.0.2.7"\n[vxlan]\nport = 8472\n[wireguard]\nport = 9000', "f"
     )
-    monkeypatch.setattr(offload, "address", lambda cards: "+".join(cards).encode())
-    underlay = Underlay("10.0.0.2", "bond0", 1400, ("10.0.0.0/24",), cards=("a", "b"))
+    monkeypatch.setattr(offload, "address", lambda nics: "+".join(nics).encode())
+    underlay = Underlay("10.0.0.2", "bond0", 1400, ("10.0.0.0/24",), nics=("a", "b"))
     assert host_facts(host, underlay) == HostFacts(
-        "host1", bytes((192, 0, 2, 7)), 8472, 1400, routes=("10.0.0.0/24",), card="bond0", hardware=b"a+b",
+        "host1", bytes((192, 0, 2, 7)), 8472, 1400, routes=("10.0.0.0/24",), nic="bond0", hardware=b"a+b",
         tunnel=b"w" * 32, tunnel_port=9000,
     )  # fmt: skip
 

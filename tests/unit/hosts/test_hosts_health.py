@@ -61,8 +61,8 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     watch, told = mtuwatch.MtuWatch(), []
     for mtu in (1500, 1400, 1400, 1500, 1500):
         host.node.paths.update({other.me: Path(other.me, mtu, 1500)})
-        watch.look(host)
-        told.append((len(watch.lines()), [event["kind"] for event in host.events.kept()]))
+        watch.check(host)
+        told.append((len(watch.lines()), [event["kind"] for event in host.events.recent()]))
     begun = ["mtu-mismatch"]
     assert told == [(0, []), (1, begun), (1, begun), (0, [*begun, "mtu-mended"]), (0, [*begun, "mtu-mended"])]
 
@@ -74,12 +74,12 @@ async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nurs
     world.nursery = nursery
     for host, other, mtu in ((one, two, 1400), (two, one, 1404)):
         host.node.paths[other.me] = Path(other.me, mtu, 1500)
-        host.features.hosts.mtu_watch.look(host)
+        host.features.hosts.mtu_watch.check(host)
     await trio.sleep(30)
     for host in world.hosts:
         (line,) = host.features.hosts.mtu_watch.lines()
         assert line.endswith("--mtu 1350")
-        assert [each["kind"] for each in host.events.kept() if "mtu" in each["kind"]] == ["mtu-mismatch"]
+        assert [each["kind"] for each in host.events.recent() if "mtu" in each["kind"]] == ["mtu-mismatch"]
 
 
 @pytest.mark.parametrize(("member", "advice"), [(True, "meshctl ping host2"), (False, "routes and firewall")])
@@ -94,7 +94,7 @@ def test_a_send_error_says_where_to_look(member, advice):
 async def look_every_second(watch, seconds):
     for _ in range(int(seconds)):
         await trio.sleep(1)
-        watch.look()
+        watch.check()
 
 
 async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(autojump_clock):
@@ -103,7 +103,7 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     host.gossip.pump = lambda: renewed.append(trio.current_time())
     host.clock.now = trio.current_time
     clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
-    await look_every_second(rollback.Watch(host, clocks), 2.5 * rollback.REST_S)
+    await look_every_second(rollback.ClockJumpWatch(host, clocks), 2.5 * rollback.REST_S)
     first, later = "the wall clock jumped by +2.0 s", "the wall clock jumped by +120.0 s"
     assert renewed == [first, 1, later, 61, later, 121]
 
@@ -120,7 +120,7 @@ async def test_health_has_a_line_from_each_source():
     host.alarms.report(AlarmKind("disk")("the disk is full"))
     host.gossip.trouble = lambda: "nothing can be sent"
     host.node.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
-    host.features.hosts.mtu_watch.look(host)
+    host.features.hosts.mtu_watch.check(host)
     host.reconciler.tunnels.trouble = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
     starts = [
@@ -147,8 +147,8 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     host.node.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
-    host.features.hosts.mtu_watch.look(host)
-    events = host.events.kept()
+    host.features.hosts.mtu_watch.check(host)
+    events = host.events.recent()
     assert host.features.hosts.mtu_watch.lines() == [event["text"] for event in events[:5]] + more
     assert [events[0][key] for key in ("mismatch", "hosts", "carried", "needed")] == [
         "narrow",
@@ -157,14 +157,16 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
         1500,
     ]
     host.world.down |= {other.me for other in others}
-    host.features.hosts.mtu_watch.look(host)
-    assert host.events.kept()[narrow:] == [event | {"kind": "mtu-mended"} for event in events]
+    host.features.hosts.mtu_watch.check(host)
+    assert host.events.recent()[narrow:] == [event | {"kind": "mtu-mended"} for event in events]
 
 
 async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
-    await look_every_second(rollback.Watch(host, rollback.Clocks(trio.current_time, trio.current_time)), 5)
+    await look_every_second(
+        rollback.ClockJumpWatch(host, rollback.Clocks(trio.current_time, trio.current_time)), 5
+    )
     assert renewed == []
 
 
@@ -173,7 +175,7 @@ async def test_a_peers_query_does_not_prolong_a_running_mtu_measurement(autojump
     ends_at = [trio.current_time() + 1]
     host.node.measure_path = lambda _peer, _now: ends_at.append(trio.current_time() + 5)
     host.node.measuring = lambda _peer: trio.current_time() < ends_at[-1]
-    host.node.carries = lambda peer: 1384 if host.node.measuring(peer) else 1400
+    host.node.known_path_mtu = lambda peer: 1384 if host.node.measuring(peer) else 1400
     await trio.sleep(0.5)
     assert await mtuwatch.narrowest(host.node, host.gossip, host.clock, other.me) == 1400
     assert len(ends_at) == 1

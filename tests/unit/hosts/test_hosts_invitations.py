@@ -11,7 +11,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts import expel, invitations, ringkeys
 from meshd.model import Address, Invitation, Item, Kind, Version
 from meshd.node import JoinAsked, Trust
-from meshd.node.gate import amended, token_key
+from meshd.node.gate import next_token_record, token_key
 from meshd.node.ringkeys import RingKeys
 from meshd.wire.items import decode_item, encode_item
 from meshd.wire.key_exchange import Answer
@@ -110,7 +110,7 @@ async def test_a_new_token_admits_a_new_identity_but_never_the_expelled_one(tmp_
     await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
     token = await invite(host, expires_s=60)
     assert [await present(host, token, each) for each in (thief.me, A)] == [Answer.EXPELLED, JOINED]
-    assert [host.node.authority.member(each) for each in (A, B)] == [True, False]
+    assert [host.node.authority.is_member(each) for each in (A, B)] == [True, False]
 
 
 @pytest.mark.parametrize(("made_ms", "answer"), [(-1, Answer.OUTDATED), (1, JOINED)])
@@ -120,7 +120,7 @@ async def test_a_token_of_an_earlier_version_works_unless_it_is_older_than_the_r
     await ringkeys.change(host, host.features.hosts.ring_file)
     token, version = RingKey(7, b"i" * 32), Version(0, host.clock.wall_ms() + made_ms, host.me)
     host.take(Item(Kind.INVITATION, token_key(token), version, Invitation(token.id, token.secret, True)))
-    await invitations.bind_earlier(host.writer, host.node)
+    await invitations.bind_old_tokens(host.writer, host.node)
     assert await present(host, token) is answer
     await ringkeys.change(host, host.features.hosts.ring_file)
     assert await present(host, token) is Answer.OUTDATED
@@ -148,7 +148,7 @@ async def test_an_ended_token_is_remembered_for_a_day_and_an_unused_one_for_ever
 async def test_a_token_admits_more_hosts_than_its_record_holds(host):
     token = await invite(host, expires_s=60)
     (made,), earlier = host.disk.batches[-1], tuple(number.to_bytes(16) for number in range(1024))
-    host.take(amended(made, 0, admitted=earlier))
+    host.take(next_token_record(made, 0, admitted=earlier))
     assert await present(host, token) is JOINED
     assert decode_item(encode_item(host.store.lookup(made.key)), local=True).body.admitted == (
         *earlier[1:],
@@ -160,14 +160,14 @@ async def test_a_revoked_token_is_listed_so_and_refused_also_to_a_host_that_it_a
     token, other = await invite(host, expires_s=60), await invite(host, once=True)
     await present(host, token)
     assert (await invitations.revoke(host, token_key(token).hex()[:8])).joined == [A.hex()[:8]]
-    listed = {each.kind: each.state for each in (await invitations.listed(host)).tokens}
+    listed = {each.kind: each.state for each in (await invitations.list_all(host)).tokens}
     assert listed == {"shared": "valid", "expiring": "revoked", "once": "valid"}
     assert [await present(host, each) for each in (token, other)] == [Answer.REVOKED, JOINED]
 
 
 async def test_the_shared_token_and_an_unknown_one_are_not_revoked(host):
     with pytest.raises(Conflict) as refused:
-        await invitations.revoke(host, (await invitations.listed(host)).tokens[0].id)
+        await invitations.revoke(host, (await invitations.list_all(host)).tokens[0].id)
     assert refused.value.hint.endswith("meshctl key rotate")
     with pytest.raises(NotFound):
         await invitations.revoke(host, "00000000")
@@ -179,6 +179,6 @@ async def test_a_host_that_does_not_answer_is_named_since_it_may_have_the_token(
 
     host, _ = keyed(tmp_path, 2)
     host.peers.streams = SimpleNamespace(query=unreachable)
-    assert (await invitations.listed(host)).unanswered == ["host2"]
+    assert (await invitations.list_all(host)).unanswered == ["host2"]
     with pytest.raises(Unavailable, match="no answer from host2"):
         await invitations.revoke(host, "00000000")

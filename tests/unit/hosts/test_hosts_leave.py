@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.endpoints.request import AttachRequest
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts.leave import (
@@ -15,21 +15,21 @@ from meshd.hosts.leave import (
     ForgetRequest,
     Handed,
     end_forgotten,
+    find_member,
     forget,
     hand_back,
     leave,
     name_successors,
-    named,
+    removal_message,
     take_over,
-    told,
     transfer,
 )
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from meshd.networks.networks import create_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.state.addresses.singles import singles_of
-from meshd.state.addresses.successors import chosen
+from meshd.state.addresses.singles import pseudo_network_id
+from meshd.state.addresses.successors import choose_successors
 from meshd.state.networks.request import NetworkRequest
 from meshd.swim.suspicion import Suspicion
 from tests.support.cluster import BOOT
@@ -280,7 +280,9 @@ async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_wa
     taker = next(host for host in world.hosts[1:] if host.me not in successors)
     world.cut_off.add(successor.me)
     (given,) = (
-        await answer_for(one.features.addresses.ctx, taker.me, BlockAsk(1, network, 4, exact=True, start=4))
+        await grant_or_refuse(
+            one.features.addresses.ctx, taker.me, BlockAsk(1, network, 4, exact=True, start=4)
+        )
     ).grants
     fail(world, 0)
     record = Item(Kind.FORGOTTEN, one.me, Version(0, 1, taker.me), Forgotten("host1", "host3"))
@@ -324,7 +326,7 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     world, network = await made_alone(3)
     one, two, three = world.hosts
     assert one.grants.successors(network) == ()
-    await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
+    await grant_or_refuse(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
     await name_successors(
         two, two.writer, two.alarms, two.features.networks.grant_requests
     )  # which does not own the network's first address
@@ -333,7 +335,9 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
     assert {*one.grants.successors(network)} == {two.me, three.me}
     (grant,) = (
-        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 32, exact=False, start=0))
+        await grant_or_refuse(
+            one.features.addresses.ctx, two.me, BlockAsk(1, network, 32, exact=False, start=0)
+        )
     ).grants
     assert two.grants.confirmers(grant.id) == {three.me}
     left = free_at(one, network)
@@ -355,10 +359,10 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
 async def test_who_does_not_say_that_it_knows_what_was_given_is_no_successor():
     world, network = await made_alone(4)
     one = world.hosts[0]
-    await answer_for(
+    await grant_or_refuse(
         one.features.addresses.ctx, world.hosts[1].me, BlockAsk(1, network, 16, exact=False, start=0)
     )
-    first = chosen(network, [host.me for host in world.hosts[1:]])
+    first = choose_successors(network, [host.me for host in world.hosts[1:]])
     deaf = world.named(first[0])
     world.cut_off.add(deaf.me)
     one.alive = lambda: sorted(host.me for host in world.hosts)  # it has not been noticed yet
@@ -373,7 +377,9 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
     ask_successors = one.asks.held_by
 
     async def meanwhile(asked, within_s):
-        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
+        await grant_or_refuse(
+            one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0)
+        )
         return await ask_successors(asked, within_s)
 
     one.asks.held_by = meanwhile
@@ -415,7 +421,7 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     written = Item(Kind.ENDPOINT, b"e" * 16, version, endpoint, origin=ME, seq=cluster.writer.next_seq())
     await cluster.writer.commit([written, Item(Kind.ATTACHMENT, written.id, version, plugged)])
     gone = Item(Kind.FORGOTTEN, ME, Version(0, 1, PEER), Forgotten("h", "p", 0))
-    cluster.node._take(gone, PEER, cluster.clock.now())
+    cluster.node._accept_record(gone, PEER, cluster.clock.now())
     for later in (0, 1):
         cluster.node.tick(cluster.clock.now() + later)
     cluster.gossip.pump()
@@ -442,7 +448,7 @@ async def test_a_leaving_host_stops_allocating_releases_hands_on_says_good_bye_a
     before(
         host.asks,
         "held_by",
-        lambda: steps.append(("confirm", len(host.endpoints), host.locks.planning.locked())),
+        lambda: steps.append(("confirm", len(host.endpoints), host.locks.network_create_lock.locked())),
     )
     assert await leave(host, host.features.endpoints.ctx) == Farewell(
         [Handed("blue", "10.1.0.128 to 10.1.0.255", "host1")], []
@@ -476,7 +482,7 @@ async def test_a_forgotten_host_clears_its_kernel_only_in_sync_and_ends_either_w
 
 @pytest.mark.parametrize(("signature", "how"), [(b"", "forgotten"), (b"s", "expelled")])
 def test_a_host_is_told_how_where_and_when_it_was_given_up(signature, how):
-    said = told(Forgotten("host2", "host1", 1_700_000_000_999, len(signature), signature))
+    said = removal_message(Forgotten("host2", "host1", 1_700_000_000_999, len(signature), signature))
     assert said.startswith(f"this host was {how} on host1 at 2023-11-14 22:13:20 UTC:")
 
 
@@ -493,14 +499,14 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
         await take_over(two)
         _, handed = await forget(two, two.writer, two.clock, ForgetRequest("host1"))
     assert sorted(each.network for each in handed) == ["blue", "red"]
-    assert free_at(two, singles_of(network)) > 0 == free_at(two, singles_of(own))
+    assert free_at(two, pseudo_network_id(network)) > 0 == free_at(two, pseudo_network_id(own))
 
 
 async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
     world, network = await made_alone(2)
     one, two = world.hosts
     for start, size in ((8, 4), (12, 2), (20, 1)):
-        await answer_for(
+        await grant_or_refuse(
             one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact=True, start=start)
         )
     assert [each.block for each in (await transfer(two, two.features.networks.grant_requests)).handed_on] == [
@@ -546,7 +552,7 @@ def test_a_name_of_a_living_host_and_of_one_that_left_means_neither():
     one, two = World(2).hosts
     one.knows(b"n" * 16, Rank.LEFT, one.members[two.me].facts)
     with pytest.raises(Conflict, match="host2 matches 2 hosts") as caught:
-        named(one, "host2")
+        find_member(one, "host2")
     assert caught.value.hint == "specify the host by id"
 
 
@@ -555,8 +561,10 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
     world, network = await made_alone(2)
     (one, two), steps = world.hosts, []
     for start in (8, 16):
-        await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=start))
-    known = [*one.grants.sound_ones(network)]
+        await grant_or_refuse(
+            one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=start)
+        )
+    known = [*one.grants.uncontested_grants(network)]
 
     async def held_by(asked, within_s):
         steps.append([item.id for item in asked[two.me]])
@@ -580,7 +588,7 @@ async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
 async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on():
     world, network = await made_alone(3)
     (one, two, three), asked = world.hosts, []
-    await answer_for(one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=8))
+    await grant_or_refuse(one.features.addresses.ctx, two.me, BlockAsk(1, network, 4, exact=True, start=8))
 
     async def held_by(grants, within_s):
         asked.append(({*grants}, {item.id for items in grants.values() for item in items}, within_s))
@@ -610,7 +618,7 @@ async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on(
     await update_network(one, one.features.networks.grant_requests, "red", NetworkUpdate(("10.3.0.0/24",)))
     handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
-    assert all(free_at(two, singles_of(network)) for network in made)
+    assert all(free_at(two, pseudo_network_id(network)) for network in made)
 
 
 async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_all_networks():
@@ -656,7 +664,7 @@ def test_hosts_of_one_name_are_listed_by_id():
     for id_ in reversed(ids):
         one.knows(id_, Rank.FAILED, MemberFacts("web", bytes(4), 7947, id_))
     with pytest.raises(Conflict, match=".*".join(id_.hex() for id_ in ids)):
-        named(one, "web")
+        find_member(one, "web")
 
 
 async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything():

@@ -36,8 +36,8 @@ async def alone(tmp_path):
 async def test_a_former_key_is_dropped_once_the_new_one_has_signed_all_that_it_had(alone):
     request = OperatorRequest(NEW_KEY.hex(), signatures(alone))
     with pytest.raises(Conflict, match="already trusts another operator key"):
-        await operators.obey(alone, alone.features.hosts.own_record, request)
-    shown = await operators.obey(
+        await operators.trust_new_key(alone, alone.features.hosts.own_record, request)
+    shown = await operators.trust_new_key(
         alone, alone.features.hosts.own_record, msgspec.structs.replace(request, replace=True)
     )
     assert (shown.key, shown.former) == (NEW_KEY.hex(), [OPERATORS_KEY.hex()])
@@ -50,7 +50,7 @@ async def test_a_former_key_is_dropped_once_the_new_one_has_signed_all_that_it_h
 
 async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(alone):
     for number in range(40):
-        await operators.obey(
+        await operators.trust_new_key(
             alone, alone.features.hosts.own_record, OperatorRequest(f"{number + 1:064x}", replace=True)
         )
     await ringkeys.change(alone, alone.features.hosts.ring_file)
@@ -61,7 +61,9 @@ async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(
 async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_new_one(tmp_path):
     host, *_ = keyed(tmp_path)
     host.features.hosts.own_record.operator_since = host.clock.now()
-    await operators.obey(host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True))
+    await operators.trust_new_key(
+        host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True)
+    )
     await operators.drop_former(host, host.features.hosts.own_record)
     assert host.former_operators == (OPERATORS_KEY,)
 
@@ -70,7 +72,7 @@ async def test_a_key_with_a_wrong_signature_is_not_trusted(alone):
     (id_, _), (_, other) = signatures(alone).items()
     for wrong, words in (({"00" * 16: other}, "was not expelled"), ({id_: other}, "is not valid")):
         with pytest.raises(BadRequest, match=words):
-            await operators.obey(
+            await operators.trust_new_key(
                 alone, alone.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), wrong, replace=True)
             )
     assert alone.operator == OPERATORS_KEY
@@ -99,10 +101,12 @@ async def test_a_host_without_a_key_takes_the_only_one_and_differences_raise_an_
 async def test_the_alarm_names_keys_hosts_and_the_command_and_ends_with_the_difference(tmp_path):
     host, *_ = keyed(tmp_path)
     hears(host, [OPERATORS_KEY, NEW_KEY, NEW_KEY])
-    operators.look(host)
+    operators.update_alarm(host)
     assert f"{NEW_KEY.hex()} on host2, host3" in host.alarms["operators"]
     assert host.alarms["operators"].endswith("meshctl key trust KEY")
-    await operators.obey(host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True))
+    await operators.trust_new_key(
+        host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True)
+    )
     assert host.alarms == {}
 
 

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from meshd.config import parse
 from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.hosts import ownaddress
-from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
+from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, address_criteria, at_start, own_facts
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
-from meshd.plan.host.ownaddress import AddressCriteria, Held
+from meshd.plan.host.ownaddress import AddressCriteria, LocalAddress
 from meshd.state.store import Store
 from meshd.swim.members import Member
 from tests.support.world import World
@@ -68,8 +68,8 @@ async def test_without_an_address_the_host_looks_every_second_and_else_seldom(au
 async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypatch, autojump_clock):
     """Else the host would go over to another card at once, and stay there."""
     (host,) = World().hosts
-    card, waited = Underlay("192.0.2.1", "eth1", 1500, ()), []
-    there = card
+    nic, waited = Underlay("192.0.2.1", "eth1", 1500, ()), []
+    there = nic
 
     def underlay(want, mark):
         waited.append(want.waited)
@@ -94,7 +94,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
             assert not any(waited)
             await trio.sleep(CARD_WAIT_S)
             assert waited[-1]
-            there = card
+            there = nic
             await trio.sleep(CARD_WAIT_S)
         nursery.cancel_scope.cancel()
 
@@ -102,7 +102,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
 SO_GET_FILTER = 26
 ME, PEER = b"\x01" * 16, b"\x02" * 16
 OWN, OTHER, SEED = Address("192.0.2.1", 7947), Address("192.0.2.2", 7947), Address("192.0.2.3", 7947)
-FACTS = HostFacts("h", OWN.packed, 4789, 1450, routes=("192.0.2.0/24",), card="eth1")
+FACTS = HostFacts("h", OWN.packed, 4789, 1450, routes=("192.0.2.0/24",), nic="eth1")
 
 
 def store(*members, rank=Rank.ALIVE):
@@ -117,21 +117,23 @@ def store(*members, rank=Rank.ALIVE):
 
 def test_a_host_that_others_know_is_to_stay_where_it_was():
     for seeds in ([], [SEED]):
-        found = wanted(store((PEER, OTHER)), ME, None, seeds)
-        assert (found.before, found.card, found.peers) == (OWN.packed, "eth1", (OTHER.packed,))
-    assert wanted(store(), ME, None, []).before == OWN.packed, "the first host: its token names the address"
+        found = address_criteria(store((PEER, OTHER)), ME, None, seeds)
+        assert (found.before, found.nic, found.peers) == (OWN.packed, "eth1", (OTHER.packed,))
+    assert address_criteria(store(), ME, None, []).before == OWN.packed, (
+        "the first host: its token names the address"
+    )
 
 
 def test_a_host_that_nobody_knows_is_free_to_choose():
-    assert wanted(store(), ME, None, [SEED]).before == b"", "it has reached no seed yet"
-    assert wanted(store(rank=Rank.LEFT), ME, None, []).before == b"", "it left"
-    assert wanted(Store(b"secret"), ME, None, []).before == b""
-    by_v6 = wanted(store((PEER, OTHER)), ME, None, [Address("2001:db8::3", 7947)])
+    assert address_criteria(store(), ME, None, [SEED]).before == b"", "it has reached no seed yet"
+    assert address_criteria(store(rank=Rank.LEFT), ME, None, []).before == b"", "it left"
+    assert address_criteria(Store(b"secret"), ME, None, []).before == b""
+    by_v6 = address_criteria(store((PEER, OTHER)), ME, None, [Address("2001:db8::3", 7947)])
     assert (by_v6.before, by_v6.family) == (b"", 6), "its seeds are reached by IPv6 now"
 
 
 class NoAddressYet:
-    bridging = SimpleNamespace(card=lambda name: SimpleNamespace(name={"enp3s0": "eth1"}.get(name, name)))
+    bridging = SimpleNamespace(nic=lambda name: SimpleNamespace(name={"enp3s0": "eth1"}.get(name, name)))
 
     def underlay(self, want, mark):
         raise ConfigError("eth1 has no address yet")
@@ -140,7 +142,7 @@ class NoAddressYet:
 @pytest.mark.parametrize("bind", [None, "eth1", "enp3s0", "192.0.2.1"])
 def test_a_daemon_starts_before_its_address_is_there(bind):
     known = store((PEER, OTHER))
-    found = at_start(NoAddressYet(), wanted(known, ME, bind, []), own_facts(known, ME), "mark")
+    found = at_start(NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark")
     assert found == Underlay("192.0.2.1", "eth1", 1450, ("192.0.2.0/24",), up=False)
 
 
@@ -148,9 +150,9 @@ def test_a_daemon_starts_before_its_address_is_there(bind):
 def test_an_address_that_it_never_had_is_an_error_at_once(bind):
     known = store((PEER, OTHER))
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), wanted(known, ME, bind, []), own_facts(known, ME), "mark")
+        at_start(NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark")
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), wanted(Store(b"secret"), ME, None, []), None, "mark")
+        at_start(NoAddressYet(), address_criteria(Store(b"secret"), ME, None, []), None, "mark")
 
 
 @pytest.fixture
@@ -175,7 +177,7 @@ def follower(monkeypatch):
         publish,
     )
     host.features.hosts.seeds = SimpleNamespace(addresses=[])
-    host.kernel.offload, host.kernel.forwarding = lambda cards: list(cards), lambda: "on"
+    host.kernel.offload, host.kernel.forwarding = lambda nics: list(nics), lambda: "on"
     host.kernel.underlay = lambda want, mark: host.there
     host.there, host.did = Underlay("127.0.0.1", "eth0", 1500, ()), did
     host.own = own_address(host, Address("127.0.0.1", 0))
@@ -186,7 +188,7 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
     await follower.own._look()
     assert follower.did == [("publish", "127.0.0.1"), ("mtu", 1500)]
     follower.did.clear()
-    follower.there = Underlay("127.0.0.2", "eth0", 9000, (), cards=("eth0",))
+    follower.there = Underlay("127.0.0.2", "eth0", 9000, (), nics=("eth0",))
     await follower.own._look()
     (_, udp), (_, tcp) = follower.did[:2]
     assert udp.getsockname()[0] == tcp.socket.getsockname()[0] == "127.0.0.2"
@@ -195,7 +197,7 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
     assert follower.did[2] == ("vtep", bytes((127, 0, 0, 2)))
     assert (follower.features.hosts.offload.devices, follower.forwarding) == (["eth0"], "on")
     assert udp.getsockopt(socket.SOL_SOCKET, SO_GET_FILTER, 1024), "the new socket keeps junk out too"
-    assert follower.events.kept() == [
+    assert follower.events.recent() == [
         {"time": 1234.5, "kind": "address-changed", "before": "127.0.0.1", "address": "127.0.0.2"}
     ]
     follower.did.clear()
@@ -237,7 +239,7 @@ async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_opera
         other.members[other.me],
         other.features.hosts.own_record.facts,
     )
-    near = Held(bytes((192, 0, 2, 9)), 24, "eth1")
+    near = LocalAddress(bytes((192, 0, 2, 9)), 24, "eth1")
     follower.there = msgspec.structs.replace(follower.there, held=(near,))
     await follower.own._look()
     assert "host2 is at 192.0.2.2, on the network of eth1" in follower.alarms["two-networks"]
@@ -252,15 +254,15 @@ SIX = Address("2001:db8::3", 7947)
 @pytest.mark.parametrize(("seeds", "family"), [([], 0), ([SEED], 4), ([SEED, SIX], 0)])
 def test_seeds_decide_the_family_where_all_have_one(seeds, family):
     greeted = tuple(seed.packed for seed in seeds)
-    assert wanted(store((PEER, OTHER)), ME, "eth2", seeds) == AddressCriteria(
-        bind="eth2", family=family, before=OWN.packed, card="eth1", seeds=greeted, peers=(OTHER.packed,)
+    assert address_criteria(store((PEER, OTHER)), ME, "eth2", seeds) == AddressCriteria(
+        bind="eth2", family=family, before=OWN.packed, nic="eth1", seeds=greeted, peers=(OTHER.packed,)
     )
 
 
 @pytest.mark.parametrize(("seeds", "facts"), [([], None), ([SEED], FACTS)])
 def test_a_start_without_an_address_needs_both_the_hosts_record_and_its_former_address(seeds, facts):
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), wanted(store(), ME, None, seeds), facts, "mark")
+        at_start(NoAddressYet(), address_criteria(store(), ME, None, seeds), facts, "mark")
 
 
 async def run_for(host, seconds):
@@ -336,7 +338,7 @@ async def test_neither_a_failed_peer_nor_the_host_itself_is_in_another_network(f
     follower.members[PEER] = Member(
         PEER, Version(1, Rank.FAILED, PEER), MemberFacts("p", OTHER.packed, 7947, PEER)
     )
-    follower.there = replace(follower.there, held=(Held(bytes((192, 0, 2, 9)), 24, "eth1"),))
+    follower.there = replace(follower.there, held=(LocalAddress(bytes((192, 0, 2, 9)), 24, "eth1"),))
     await run_for(follower, 1)
     assert follower.alarms == {}
 

@@ -14,7 +14,7 @@ async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
     first.node.paths.update({second.me: Path(second.me, 1400, 1500)})
-    told = await paths.measured(first, first.node, first.features.monitor.prober, None)
+    told = await paths.own_measurements(first, first.node, first.features.monitor.prober, None)
     assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
 
 
@@ -32,7 +32,7 @@ async def test_all_hosts_paths_come_in_one_order_with_gaps_where_nobody_answers(
         return msgspec.convert(said[host], query.answer)
 
     monkeypatch.setattr(paths.queries, "ask", ask)
-    found = await paths.between(hosts[0], [host.me for host in hosts])
+    found = await paths.collect_paths(hosts[0], [host.me for host in hosts])
     assert found.hosts == [a, b, c]
     assert found.rtt_ms == [[None, 0.2, None], [0.3, None, 0.4], [None, None, None]]
     assert msgspec.to_builtins(found.flaws) == [
@@ -63,5 +63,5 @@ async def test_the_loop_gets_its_turn_after_each_row(monkeypatch, nursery):
 
     monkeypatch.setattr(paths.queries, "ask", ask)
     nursery.start_soon(somebody_else)
-    await paths.between(None, [bytes([number]) for number in range(20)])
+    await paths.collect_paths(None, [bytes([number]) for number in range(20)])
     assert len(turns) >= 20

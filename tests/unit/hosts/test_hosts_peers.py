@@ -7,9 +7,9 @@ import pytest
 import trio.testing
 
 from meshd.config import SOLITUDE_TOLD_S
-from meshd.hosts.peers import NO_TCP, TCP_FAILURES, NoPeersWatch, check_tcp, namesakes
+from meshd.hosts.peers import NO_TCP, TCP_FAILURES, NoPeersWatch, check_tcp, duplicate_names_alarm
 from meshd.model import Rank
-from meshd.swim.members import bearers
+from meshd.swim.members import hosts_by_name
 from meshd.swim.suspicion import Suspicion
 from tests.support.alarms import text_of
 from tests.support.world import World
@@ -26,20 +26,22 @@ def called(world, number, name, rank=Rank.ALIVE):
 def test_living_hosts_of_one_name_are_named_with_what_tells_them_apart():
     world = World(4)
     members = world.hosts[0].members
-    assert text_of(namesakes(members.values())) == ""
+    assert text_of(duplicate_names_alarm(members.values())) == ""
     called(world, 2, "host2")
-    said = text_of(namesakes(members.values()))
+    said = text_of(duplicate_names_alarm(members.values()))
     assert said.startswith("several hosts have the same name: host2 (")
     for host, address in ((world.hosts[1], "192.0.2.2"), (world.hosts[2], "192.0.2.3")):
         assert f"{host.me.hex()[:8]} at {address}" in said
     members[world.hosts[2].me].suspicion = Suspicion(1, 0.0, 1)
-    assert text_of(namesakes(members.values())) == "", "it may just have been set up anew"
+    assert text_of(duplicate_names_alarm(members.values())) == "", "it may just have been set up anew"
     called(world, 2, "host2", Rank.FAILED)
-    assert text_of(namesakes(members.values())) == "", "it was set up anew"
+    assert text_of(duplicate_names_alarm(members.values())) == "", "it was set up anew"
     called(world, 2, "host2")
     before = members[world.hosts[2].me]
     before.facts = msgspec.structs.replace(before.facts, address=bytes((192, 0, 2, 2)))
-    assert text_of(namesakes(members.values())) == "", "nobody has noticed yet that the one before is gone"
+    assert text_of(duplicate_names_alarm(members.values())) == "", (
+        "nobody has noticed yet that the one before is gone"
+    )
 
 
 @pytest.mark.parametrize(
@@ -60,7 +62,7 @@ def test_a_name_that_several_hosts_had_means_the_one_that_is_there_and_the_other
     here = world.hosts[0]
     called(world, 1, "web", one)
     called(world, 2, "web", other)
-    found = bearers(here.members.values(), here.gone())
+    found = hosts_by_name(here.members.values(), here.gone())
     assert found["web"] == (world.hosts[meant].me if meant else None)
     for number in (1, 2):
         host = world.hosts[number].me
@@ -73,18 +75,18 @@ def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_unti
     world = World(3)
     one, two, three = world.hosts
     solitude = NoPeersWatch()
-    assert text_of(solitude.look(one)) == ""
+    assert text_of(solitude.check(one)) == ""
     world.down |= {two.me, three.me}
-    assert text_of(solitude.look(one)) == ""
+    assert text_of(solitude.check(one)) == ""
     world.time += SOLITUDE_TOLD_S - 1
-    assert text_of(solitude.look(one)) == ""
+    assert text_of(solitude.check(one)) == ""
     world.time += 1
-    assert text_of(solitude.look(one)).startswith("none of the other hosts is reachable: host2, host3; ")
-    assert "same address" not in text_of(solitude.look(one))
+    assert text_of(solitude.check(one)).startswith("none of the other hosts is reachable: host2, host3; ")
+    assert "same address" not in text_of(solitude.check(one))
     world.down.remove(two.me)
-    assert text_of(solitude.look(one)) == ""
+    assert text_of(solitude.check(one)) == ""
     world.down.add(two.me)
-    assert text_of(solitude.look(one)) == "", "it begins anew"
+    assert text_of(solitude.check(one)) == "", "it begins anew"
 
 
 def test_a_host_whose_others_have_all_gone_for_good_is_no_lonely_one():
@@ -94,7 +96,7 @@ def test_a_host_whose_others_have_all_gone_for_good_is_no_lonely_one():
     world.down.add(two.me)
     called(world, 1, "host2", Rank.LEFT)
     for _ in range(2):
-        assert text_of(solitude.look(one)) == ""
+        assert text_of(solitude.check(one)) == ""
         world.time += SOLITUDE_TOLD_S
 
 
@@ -106,11 +108,11 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     one.knows(two.me, Rank.FAILED, facts)
     world.down |= {two.me, three.me}
     solitude = NoPeersWatch()
-    solitude.look(one)
+    solitude.check(one)
     world.time += SOLITUDE_TOLD_S
     one.members[two.me] = one.members.pop(two.me)  # behind host3
-    assert text_of(solitude.look(one)).startswith("none of the other hosts is reachable: host2, host3; ")
-    assert text_of(solitude.look(one)).endswith(
+    assert text_of(solitude.check(one)).startswith("none of the other hosts is reachable: host2, host3; ")
+    assert text_of(solitude.check(one)).endswith(
         "; host2 has the same address as this host, 192.0.2.1: change one of the two"
     )
 
@@ -119,17 +121,17 @@ def test_a_host_that_hears_one_other_is_never_lonely():
     one, _ = (world := World(2)).hosts
     solitude = NoPeersWatch()
     for world.time in (0, 1000):
-        assert text_of(solitude.look(one)) == ""
+        assert text_of(solitude.check(one)) == ""
 
 
 def test_shared_names_are_in_order_and_four_at_most():
     world = World(10)
     for number, name in enumerate("eeddccbbaa"):
         called(world, number, name)
-    said = text_of(namesakes(world.hosts[0].members.values()))
+    said = text_of(duplicate_names_alarm(world.hosts[0].members.values()))
     assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
     assert ") and 1 more;" in said
-    assert text_of(namesakes(reversed(world.hosts[0].members.values()))) == said
+    assert text_of(duplicate_names_alarm(reversed(world.hosts[0].members.values()))) == said
 
 
 @pytest.mark.parametrize("ends", ["repaired", "off"])

@@ -15,7 +15,7 @@ from meshd.config import LogSettings, Settings, parse
 from meshd.errors import ConfigError
 from meshd.hosts import effective_config
 from meshd.hosts import reload as reloading
-from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, using
+from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, with_changes
 from meshd.model import Address
 from meshd.wire.keys import Keyring, RingKey, format_keyring
 from tests.support.cluster import RING
@@ -47,10 +47,10 @@ def test_differences_are_named_with_both_values_and_can_be_made_one_by_one():
         ("gossip.seeds", (), ("192.0.2.2:7947",)),
         ("pools.v4", ("10.128.0.0/9",), ()),
     ]
-    assert using(Settings(), found) == wanted
-    assert using(Settings(), found[1:2]) == parse("[gossip]\nport = 7000", "f")
-    assert using(Settings(), []) == Settings()
-    assert using(wanted, [Changed("host.name", "a", None)]).host.name is None
+    assert with_changes(Settings(), found) == wanted
+    assert with_changes(Settings(), found[1:2]) == parse("[gossip]\nport = 7000", "f")
+    assert with_changes(Settings(), []) == Settings()
+    assert with_changes(wanted, [Changed("host.name", "a", None)]).host.name is None
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
     assert "gossip.port (7947 now, 7000 after the restart)" in host.alarms[RESTART.code]
     assert await reloaded('seeds = ["192.0.2.2"]') == ([], [])
     assert host.alarms == {}
-    assert [event["kind"] for event in host.events.kept()] == ["alarm", "reloaded"], (
+    assert [event["kind"] for event in host.events.recent()] == ["alarm", "reloaded"], (
         "only where anything changed"
     )
 
@@ -157,7 +157,7 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     assert host.alarms["restart-needed"].endswith(
         ': host.name (the default now, "a" after the restart), vxlan.port (4789 now, 8472 after the restart); run: systemctl restart meshd'
     )
-    assert [event["changed"] for event in host.events.kept() if "changed" in event] == [
+    assert [event["changed"] for event in host.events.recent() if "changed" in event] == [
         ["gossip.seeds", "log.level"]
     ]
 

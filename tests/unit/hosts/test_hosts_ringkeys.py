@@ -105,18 +105,18 @@ async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_lat
     assert "nothing was started" not in caught.value.what
     assert host.disk.batches == ["pump"]
     (tmp_path / "keyring").rmdir()
-    await host.features.hosts.ring_file.keep(host)
+    await host.features.hosts.ring_file.save(host)
     assert kept(tmp_path) == host.node.sealer.keyring
 
 
 async def test_a_ring_is_written_once_however_many_keep_it(tmp_path, monkeypatch):
     (host,), written = rotating(tmp_path, 1), []
     monkeypatch.setattr(files, "write", lambda path, text: written.append(path))
-    await host.features.hosts.ring_file.keep(host)
+    await host.features.hosts.ring_file.save(host)
     host.node.sealer.keyring = Keyring((NEW,))
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(host.features.hosts.ring_file.keep, host)
+            nursery.start_soon(host.features.hosts.ring_file.save, host)
     assert [path.parent.name for path in written] == [host.me.hex(), tmp_path.name], "the copy, then the disk"
 
 
@@ -127,7 +127,7 @@ def test_keys_are_listed_with_the_living_hosts_that_send_with_them():
         Keyring((RING.primary, NEW)),
         {late.me: 7, dead.me: 7}.get,
     )
-    assert ringkeys.listed(host, host.node) == [
+    assert ringkeys.list_keys(host, host.node) == [
         ListedKey("3f2a", "primary", 1),
         ListedKey("0007", "retired", 1),
     ]

@@ -44,7 +44,7 @@ class Resolver:
 async def test_a_name_stands_for_all_its_addresses_of_this_hosts_family(autojump_clock):
     seeds = Seeds(["192.0.2.3:7947", "host2"], Resolver(host2=[ONE.host, TWO.host, SIX.host]))
     assert seeds.addresses == [TWO], "at once"
-    await seeds.look()
+    await seeds.resolve()
     assert seeds.addresses == [TWO, ONE, SIX]
     seeds.family = 4
     assert seeds.addresses == [TWO, ONE]
@@ -58,7 +58,7 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
     seeds = Seeds(["slow", "gone", "good", "six"], resolver)
     seeds.family = 4
     before = trio.current_time()
-    await seeds.look()
+    await seeds.resolve()
     assert trio.current_time() - before == LOOKUP_S
     assert seeds.addresses == [ONE]
     said = text_of(seeds.trouble())
@@ -69,7 +69,7 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
         assert part in said
     assert "good" not in said
     resolver.names["good"] = None
-    await seeds.look()
+    await seeds.resolve()
     assert seeds.addresses == [ONE], "the resolver may be away"
     seeds.use(parse_all(["good"]))
     assert "gone" not in text_of(seeds.trouble())
@@ -80,7 +80,7 @@ async def test_very_many_names_wait_their_turn_and_end_by_the_same_time(autojump
     resolver = Resolver(**dict.fromkeys(names, "hangs"))
     seeds = Seeds(names, resolver)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(seeds.look)
+        nursery.start_soon(seeds.resolve)
         await trio.sleep(1)
         assert len(resolver.asked) == AT_ONCE
     assert (trio.current_time(), len(resolver.asked)) == (LOOKUP_S, len(names))
@@ -112,8 +112,8 @@ async def test_names_are_looked_up_again_while_this_host_is_alone_and_at_a_reloa
 
 def test_a_host_that_names_itself_as_a_seed_misses_nobody():
     seeds = Seeds(["192.0.2.2:7947", "192.0.2.3"])
-    assert seeds.elsewhere(ONE) == ["192.0.2.3:7947"]
-    assert Seeds(["192.0.2.2"]).elsewhere(ONE) == []
+    assert seeds.other_than(ONE) == ["192.0.2.3:7947"]
+    assert Seeds(["192.0.2.2"]).other_than(ONE) == []
 
 
 async def test_a_host_that_never_met_anybody_names_its_seeds_after_a_while(autojump_clock):
@@ -144,8 +144,8 @@ async def test_what_only_this_host_can_reach_is_no_address_of_a_seed(monkeypatch
 
 async def test_a_name_of_several_hosts_is_elsewhere_unless_this_host_is_all_that_it_means():
     seeds = Seeds(["all", "own", "192.0.2.3:7947"], Resolver(all=[ONE.host, TWO.host], own=[ONE.host]))
-    await seeds.look()
-    assert seeds.elsewhere(ONE) == ["all (192.0.2.2, 192.0.2.3)", str(TWO)]
+    await seeds.resolve()
+    assert seeds.other_than(ONE) == ["all (192.0.2.2, 192.0.2.3)", str(TWO)]
 
 
 @pytest.mark.parametrize(("hosts", "period_s"), [(1, 10), (2, 600)])
@@ -173,7 +173,7 @@ async def test_an_error_without_a_number_is_told_in_its_words_until_the_seed_is_
 
     seeds = Seeds(["b", "a"], refuse)
     seeds.family = 4
-    await seeds.look()
+    await seeds.resolve()
     assert "seeds: a (label too long), b (label too long);" in text_of(seeds.trouble())
     seeds.use(parse_all(["a"]))
     seeds.use(parse_all(["a", "b"]))
@@ -187,13 +187,13 @@ async def test_a_seed_that_is_dropped_while_it_is_looked_up_stays_dropped(found)
         return await Resolver(host2=found)(name)
 
     seeds = Seeds(["host2"], reloaded_meanwhile)
-    await seeds.look()
+    await seeds.resolve()
     assert (seeds.addresses, text_of(seeds.trouble())) == ([], "")
 
 
 async def test_a_name_keeps_its_addresses_over_a_reload_and_any_family_will_do_at_first():
     seeds = Seeds(["host2"], Resolver(host2=[SIX.host]))
-    await seeds.look()
+    await seeds.resolve()
     seeds.use(parse_all(["host2", "192.0.2.3"]))
     assert (seeds.addresses, text_of(seeds.trouble())) == ([SIX, TWO], "")
     seeds.family = 6
@@ -218,7 +218,7 @@ async def test_a_resolver_that_hangs_is_left_behind(monkeypatch):
 async def test_names_without_any_address_of_this_hosts_family_are_told_in_order():
     seeds = Seeds(["c", "b", "a"], Resolver(c=[ONE.host], b=[ONE.host, SIX.host], a=[TWO.host]))
     seeds.family = 6
-    await seeds.look()
+    await seeds.resolve()
     assert re.findall(r"(\w) \(has no IPv6", text_of(seeds.trouble())) == ["a", "c"]
 
 

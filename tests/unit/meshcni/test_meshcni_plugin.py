@@ -23,7 +23,7 @@ from meshd.cni import records as cnirecords
 from meshd.cni.config import VERSIONS
 from meshd.cni.records import QUEUE
 from meshd.http.errors import error_response
-from meshd.http.server import _BUSY, _canned, _turn_away
+from meshd.http.server import _BUSY, _raw_response, _reject
 
 SYSTEM_PYTHON = "/usr/bin/python3"
 
@@ -340,7 +340,7 @@ def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
         def refuse() -> None:
             connection, _ = listening.accept()
             connection.recv(1, socket.MSG_PEEK)
-            _turn_away(connection, _canned(error_response(_BUSY)))
+            _reject(connection, _raw_response(error_response(_BUSY)))
 
         thread = threading.Thread(target=refuse, daemon=True)
         thread.start()
@@ -377,9 +377,9 @@ def test_what_the_kernel_refuses_is_taken_back_unless_it_was_there_before(monkey
         asked.append(b"CNI_COMMAND=DEL" in dict(records)[b"E"])
         return plugin.unpack(cnirecords.done(created=created))
 
-    monkeypatch.setattr(plugin, "ask", ask)
+    monkeypatch.setattr(plugin, "call_daemon", ask)
     monkeypatch.setattr(plugin, "netlink", lambda: None)
-    monkeypatch.setattr(plugin, "look", lambda _: ())
+    monkeypatch.setattr(plugin, "read_interface_state", lambda _: ())
     monkeypatch.setattr(plugin, "plumb", lambda *_: "eth0 cannot be brought up: Operation not supported")
     with (tmp_path / "namespace").open("w") as namespace:
         monkeypatch.setattr(plugin, "enter", lambda: (namespace.fileno(), None, b"7"))
@@ -398,13 +398,13 @@ def test_an_add_whose_answer_did_not_come_is_taken_back(monkeypatch, tmp_path, a
             dict(each.split(b"=", 1) for each in dict(records)[b"E"].split(b"\0"))[b"CNI_COMMAND"]
         )
         if commands == [b"ADD"]:
-            raise plugin.Silent("no answer", "", asked)
+            raise plugin.NoAnswer("no answer", "", asked)
         return plugin.unpack(cnirecords.done())
 
     monkeypatch.setenv("CNI_COMMAND", "ADD")
-    monkeypatch.setattr(plugin, "ask", ask)
+    monkeypatch.setattr(plugin, "call_daemon", ask)
     monkeypatch.setattr(plugin, "netlink", lambda: None)
-    monkeypatch.setattr(plugin, "look", lambda _: ())
+    monkeypatch.setattr(plugin, "read_interface_state", lambda _: ())
     with (tmp_path / "namespace").open("w") as namespace:
         monkeypatch.setattr(plugin, "enter", lambda: (namespace.fileno(), None, b"7"))
         with pytest.raises(plugin.Fail, match="no answer"):
@@ -431,7 +431,7 @@ def test_what_is_in_the_container_already_is_no_refusal(monkeypatch, tag, code, 
             raise OSError(code, "no")
         return 0
 
-    monkeypatch.setattr(plugin, "say", say)
+    monkeypatch.setattr(plugin, "send_netlink", say)
     steps = [(tag, bytes(4) + b"\0\x0aan address" + number) for number in (b"1", b"2")]
     assert plugin.plumb(steps, None, None, 0, b"eth0") == (refused and f"{refused}: no")
     assert sent == ([b"1"] if refused else [b"1", b"2"])
@@ -444,10 +444,10 @@ def test_a_step_is_about_the_interface_that_an_answer_named_last(monkeypatch):
         sent.append(message)
         return answers.pop(0)
 
-    monkeypatch.setattr(plugin, "say", say)
+    monkeypatch.setattr(plugin, "send_netlink", say)
     step = b"\0\4" + bytes(4) + bytes(8)  # the interface's number goes to byte 4 of a message
     assert plugin.plumb([(b"n", b""), *[(b"i", step)] * 3], None, None, 0, b"eth0") == ""
-    assert [message[4:] for message in sent] == [plugin.number(index) for index in (0, 7, 7)]
+    assert [message[4:] for message in sent] == [plugin.pack_int(index) for index in (0, 7, 7)]
 
 
 @pytest.mark.slow
@@ -513,8 +513,8 @@ def test_a_daemon_that_hangs_may_have_taken_the_request_and_one_that_is_not_ther
 ):
     def silence():
         try:
-            plugin.ask(path, [])
-        except plugin.Silent as error:
+            plugin.call_daemon(path, [])
+        except plugin.NoAnswer as error:
             return error.msg, error.asked
 
     path = str(tmp_path / "cni.sock")
@@ -536,7 +536,10 @@ def test_an_answer_counts_even_if_the_daemon_has_not_read_all(tmp_path, size):
     with socket.create_server(str(tmp_path / "cni.sock"), family=socket.AF_UNIX) as listening:
         thread = threading.Thread(target=answer, daemon=True)
         thread.start()
-        assert plugin.ask(listening.getsockname(), [(b"C", bytes(size))]) == [(b"O", b""), (b".", b"")]
+        assert plugin.call_daemon(listening.getsockname(), [(b"C", bytes(size))]) == [
+            (b"O", b""),
+            (b".", b""),
+        ]
         thread.join()
 
 
@@ -584,7 +587,7 @@ def test_a_python_that_has_setns_enters_by_it(monkeypatch):
 def test_a_long_answer_is_read_whole_whatever_bytes_it_has(tmp_path):
     output = b"\r\n\r\n" * 50_000
     with served(tmp_path / "cni.sock", b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done(output)):
-        assert plugin.output_of(plugin.ask(str(tmp_path / "cni.sock"), [])) == output
+        assert plugin.output_of(plugin.call_daemon(str(tmp_path / "cni.sock"), [])) == output
 
 
 @pytest.mark.usefixtures("sockets_closed")
@@ -603,8 +606,8 @@ def test_a_full_queue_is_told_from_a_daemon_that_died_with_the_request(
 
     monkeypatch.setattr(socket.socket, call, fail)
     path = str(tmp_path / "cni.sock")
-    with socket.create_server(path, family=socket.AF_UNIX), pytest.raises(plugin.Silent) as caught:
-        plugin.ask(path, [])
+    with socket.create_server(path, family=socket.AF_UNIX), pytest.raises(plugin.NoAnswer) as caught:
+        plugin.call_daemon(path, [])
     assert (caught.value.msg.endswith(said), caught.value.asked) == (True, asked)
 
 
@@ -613,4 +616,8 @@ def test_a_dump_ends_with_its_last_message_or_an_error_even_behind_another_in_on
     done, error = (plugin.message(kind, 0, bytes(4)) for kind in (3, 2))
     reads = [error, entry, entry + done, entry + error]
     kernel = SimpleNamespace(send=len, recv=lambda _: reads.pop(0))
-    assert dict(plugin.look(kernel)) == {b"L": b"", b"A": entry * 2 + done, b"R": entry + error}
+    assert dict(plugin.read_interface_state(kernel)) == {
+        b"L": b"",
+        b"A": entry * 2 + done,
+        b"R": entry + error,
+    }

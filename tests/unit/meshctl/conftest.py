@@ -196,7 +196,7 @@ def clock() -> Clock:
 @pytest.fixture
 def on_terminal(monkeypatch) -> None:
     """A person reads the output, on a terminal with colours and 80 columns."""
-    monkeypatch.setattr(terminal, "shows", lambda stream: stream is sys.stdout)
+    monkeypatch.setattr(terminal, "is_terminal", lambda stream: stream is sys.stdout)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)

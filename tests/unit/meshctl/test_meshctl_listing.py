@@ -103,7 +103,7 @@ def test_what_cannot_be_met_is_wrong_usage_before_anything_is_asked(daemon, mesh
 
 
 def test_on_a_terminal_a_table_fits_and_has_colours_unless_nobody_wants_them(listed, monkeypatch):
-    monkeypatch.setattr(terminal, "shows", lambda _stream: True)
+    monkeypatch.setattr(terminal, "is_terminal", lambda _stream: True)
     monkeypatch.setenv("COLUMNS", "40")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from meshctl.namespaces import resolver
-from meshctl.namespaces.resolver import MESHD, RESOLV_CONF, chosen
+from meshctl.namespaces.resolver import MESHD, RESOLV_CONF, reachable_resolv_conf
 from meshd.plan.names import NAME_SERVERS
 
 STUB = "# managed\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch example.com\n"
@@ -14,25 +14,25 @@ SITE = "nameserver 192.0.2.53\nnameserver 2001:db8::53\nsearch example.com\n"
 
 
 def test_servers_that_answer_everywhere_are_left_alone():
-    assert chosen(SITE, [""]) is None
+    assert reachable_resolv_conf(SITE, [""]) is None
 
 
 @pytest.mark.parametrize(
     "local", ["127.0.0.53", "127.1", "::1", "::ffff:127.0.0.1", "0.0.0.0", "fe80::1%eth0"]
 )
 def test_behind_a_resolver_of_this_host_are_the_sites_own(local):
-    assert chosen(f"nameserver {local}\n", ["", SITE]) == SITE
+    assert reachable_resolv_conf(f"nameserver {local}\n", ["", SITE]) == SITE
 
 
 def test_of_several_servers_those_on_loopback_go_and_the_other_lines_stay():
     own = "nameserver 127.0.0.1\nnameserver 192.0.2.1\noptions ndots:2\n"
-    assert chosen(own, [SITE]) == "nameserver 192.0.2.1\noptions ndots:2\n"
+    assert reachable_resolv_conf(own, [SITE]) == "nameserver 192.0.2.1\noptions ndots:2\n"
 
 
 def test_where_no_server_answers_everywhere_the_daemons_own_is_asked():
-    assert chosen("", [""]) == f"nameserver {MESHD}\n"
+    assert reachable_resolv_conf("", [""]) == f"nameserver {MESHD}\n"
     kept = "# managed\noptions edns0 trust-ad\nsearch example.com\n"
-    assert chosen(STUB, ["", STUB]) == f"{kept}nameserver {MESHD}\n"
+    assert reachable_resolv_conf(STUB, ["", STUB]) == f"{kept}nameserver {MESHD}\n"
     assert MESHD in NAME_SERVERS
 
 
@@ -50,7 +50,7 @@ def test_the_command_alone_reads_the_other_file():
 
 def test_lines_that_name_no_server_count_for_nothing():
     odd = "\nnameserver\nnameserver nowhere\n# 192.0.2.1\n"
-    assert chosen(f"{odd}nameserver 127.0.0.1%lo\n", []) == f"{odd}nameserver {MESHD}\n"
+    assert reachable_resolv_conf(f"{odd}nameserver 127.0.0.1%lo\n", []) == f"{odd}nameserver {MESHD}\n"
 
 
 @pytest.mark.parametrize(
@@ -70,13 +70,13 @@ def test_the_networks_server_comes_before_those_in_the_hosts_files(monkeypatch, 
     (tmp_path / "behind").write_text("nameserver 192.0.2.1")
     monkeypatch.setattr(resolver, "RESOLV_CONF", tmp_path / "own")
     monkeypatch.setattr(resolver, "BEHIND", [tmp_path / name for name in ("missing", "latin", "behind")])
-    assert resolver.inside(first) == text
+    assert resolver.container_resolv_conf(first) == text
 
 
 def test_a_server_counts_on_any_line_and_the_first_file_that_has_one_is_taken():
-    assert chosen(f"# ours\n{SITE}nameserver ::1 # local\n", []) == f"# ours\n{SITE}"
-    assert chosen(SITE + STUB, []) == SITE + STUB.replace("nameserver 127.0.0.53\n", "")
-    assert chosen(STUB, ["nameserver 192.0.2.9\n", SITE]) == "nameserver 192.0.2.9\n"
+    assert reachable_resolv_conf(f"# ours\n{SITE}nameserver ::1 # local\n", []) == f"# ours\n{SITE}"
+    assert reachable_resolv_conf(SITE + STUB, []) == SITE + STUB.replace("nameserver 127.0.0.53\n", "")
+    assert reachable_resolv_conf(STUB, ["nameserver 192.0.2.9\n", SITE]) == "nameserver 192.0.2.9\n"
 
 
 @pytest.mark.parametrize(
@@ -97,4 +97,4 @@ def test_the_clusters_domain_is_searched_before_the_hosts(monkeypatch, tmp_path,
     (tmp_path / "own").write_text(own)
     monkeypatch.setattr(resolver, "RESOLV_CONF", tmp_path / "own")
     monkeypatch.setattr("socket.gethostname", lambda: hostname)
-    assert resolver.inside() == (f"{own}\n{search}\n" if search else None)
+    assert resolver.container_resolv_conf() == (f"{own}\n{search}\n" if search else None)

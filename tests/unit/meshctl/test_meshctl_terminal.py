@@ -51,5 +51,5 @@ def test_a_key_needs_no_enter_and_the_terminal_is_restored(monkeypatch, typed, w
         monkeypatch.setattr(sys, "stdin", stdin)
         before = termios.tcgetattr(device)
         keys.write(typed)
-        assert terminal.pressed("q", within_s=within_s) is pressed
+        assert terminal.wait_for_key("q", within_s=within_s) is pressed
         assert termios.tcgetattr(device) == before

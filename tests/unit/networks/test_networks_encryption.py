@@ -39,7 +39,7 @@ def test_status_says_what_keeps_encrypted_networks_from_other_hosts(pair):
     assert texts_of(encryption.health(one)) == [
         "encrypted networks reach no other host: the tunnel is down; put it up"
     ]
-    assert encryption.trouble(one.reconciler, RED) is one.reconciler.tunnels.trouble
+    assert encryption.tunnel_error(one.reconciler, RED) is one.reconciler.tunnels.trouble
     one.reconciler.tunnels.trouble = None
     one.hosts[other.me] = msgspec.structs.replace(one.hosts[other.me], tunnel=b"k" * 32)
     one.reconciler.tunnels.unanswered = frozenset({b"k" * 32})
@@ -60,7 +60,7 @@ async def test_a_host_without_wireguard_makes_no_encrypted_network(pair):
 def test_trouble_of_the_tunnel_is_none_of_a_network_in_clear(pair):
     one, _ = pair
     one.reconciler.tunnels.trouble = KernelError("the tunnel is down")
-    assert encryption.trouble(one.reconciler, Network("blue", "overlay", ())) is None
+    assert encryption.tunnel_error(one.reconciler, Network("blue", "overlay", ())) is None
     assert texts_of(encryption.health(one)) == ["encrypted networks reach no other host: the tunnel is down"]
 
 

@@ -134,7 +134,7 @@ async def test_removing_a_network_leaves_a_tombstone_everywhere():
     item = await create_network(one, NetworkRequest("blue"))
     await remove_network(two, "blue")
     for host in world.hosts:
-        assert edits.bare(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
+        assert edits.without_metadata(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
         with pytest.raises(NotFound):
             networks.resolve(host, "blue")
     assert (await create_network(one, NetworkRequest("blue"))).id != item.id
@@ -380,7 +380,7 @@ def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints
     for item in (red, green, later):
         host.take(item)
     assert (networks.live(host), networks.count(host)) == ([red, green], 4)
-    assert networks.known(host, later) == later
+    assert networks.with_granted_subnets(host, later) == later
     for text in ("later", later.id.hex()):
         with pytest.raises(Conflict, match="network later cannot be used here: unknown driver 'geneve'"):
             networks.resolve(host, text)
@@ -413,7 +413,7 @@ def test_a_host_that_lost_its_state_takes_no_endpoints():
 def test_a_host_relies_on_itself_though_it_is_suspected():
     one, two, three = World(3).hosts
     suspect(one, one, three)
-    assert networks.relied_on(one) == sorted([one.me, two.me])
+    assert networks.grant_recipients(one) == sorted([one.me, two.me])
 
 
 async def test_an_overlay_comes_from_this_hosts_pools_and_clock_and_waits_for_no_device():

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.errors import Unavailable
 from meshd.hosts import leave
 from meshd.model import Rank
-from meshd.networks.networks import create_network, relied_on
+from meshd.networks.networks import create_network, grant_recipients
 from meshd.state import capabilities
 from meshd.state.networks.request import NetworkRequest
 from tests.support.attaching import ask
@@ -38,7 +38,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=cookie))
     await forget(heir, "host3")
     await leave.take_over(heir)
-    assert leave.awaited(heir, heir.node) == ["host2"]
+    assert leave.awaited_members(heir, heir.node) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
         Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
@@ -49,7 +49,11 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await forget(heir, "host2")
     await leave.take_over(heir)
     await attach(heir, ask(cookie=3))
-    assert (leave.awaited(heir, heir.node), heir.alarms.active(), heir.grants.provisional) == ([], [], set())
+    assert (leave.awaited_members(heir, heir.node), heir.alarms.active(), heir.grants.provisional) == (
+        [],
+        [],
+        set(),
+    )
 
 
 async def test_the_heir_compares_again_if_another_host_is_forgotten_meanwhile(autojump_clock):
@@ -70,7 +74,7 @@ async def rebooted_among_strangers():
     owner, new, former = world.hosts
     world.down.add(former.me)
     owner.sees(new, Rank.LEFT)
-    owner.node.freshness.doubt(owner.clock.now())
+    owner.node.freshness.require_comparison(owner.clock.now())
     owner.sees(new, Rank.ALIVE)
     return world, network
 
@@ -98,4 +102,4 @@ async def test_a_forgotten_host_that_is_running_again_gets_no_share_of_a_new_net
     world.down.add(three.me)
     await forget(one, "host3")
     one.sees(three, Rank.ALIVE)
-    assert {*relied_on(one)} == {one.me, two.me}
+    assert {*grant_recipients(one)} == {one.me, two.me}

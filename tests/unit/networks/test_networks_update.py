@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import wait_all_tasks_blocked
 
-from meshd.addresses.answers import answer_for
+from meshd.addresses.answers import grant_or_refuse
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.messages import SubnetAsk
@@ -248,7 +248,7 @@ async def test_a_lost_answer_is_asked_for_again_and_the_subnet_is_added_once():
     two.drop_answers = False
     await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
     assert subnets(two) == subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
-    other = await answer_for(
+    other = await grant_or_refuse(
         one.features.addresses.ctx, two.me, SubnetAsk(3, network.id, ("10.2.0.0/24",), ("10.2.0.77",))
     )
     assert "overlaps network blue" in other.refusal
@@ -263,7 +263,9 @@ async def test_a_stranger_a_removed_network_and_no_subnet_are_refused_by_the_cre
         (two.me, b"?" * 16, ("10.2.0.0/24",), "not known here"),
         (two.me, network.id, (), "no subnet was specified"),
     ):
-        assert why in (await answer_for(one.features.addresses.ctx, asker, SubnetAsk(1, of, named))).refusal
+        assert (
+            why in (await grant_or_refuse(one.features.addresses.ctx, asker, SubnetAsk(1, of, named))).refusal
+        )
 
 
 async def test_a_host_that_lost_its_state_adds_no_subnet():
@@ -546,7 +548,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
         with pytest.raises(Conflict, match="network blue was removed meanwhile"):
             await update_network(one, one.features.networks.grant_requests, "blue", wanted)
 
-    async with trio.open_nursery() as nursery, one.locks.planning:
+    async with trio.open_nursery() as nursery, one.locks.network_create_lock:
         nursery.start_soon(refused)
         await wait_all_tasks_blocked()
         one.take(Item(Kind.NETWORK, NET, Version(0, 2**32, one.me), body, dead=dead))
@@ -563,12 +565,12 @@ async def test_no_subnet_is_added_before_the_creator_is_known():
 async def test_a_host_that_is_not_the_creator_adds_no_subnet_for_another(granted):
     one, two = blue(2, granted=granted)
     ask = SubnetAsk(1, NET, ("10.2.0.0/24",))
-    assert (await answer_for(two.features.addresses.ctx, one.me, ask)).refusal.startswith(
+    assert (await grant_or_refuse(two.features.addresses.ctx, one.me, ask)).refusal.startswith(
         "only the host that created a network"
     )
     await remove_network(one, "blue")
     assert (
-        await answer_for(two.features.addresses.ctx, one.me, ask)
+        await grant_or_refuse(two.features.addresses.ctx, one.me, ask)
     ).refusal == "the network is not known here, or was removed"
 
 
@@ -576,7 +578,7 @@ async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share
     one, two, three = blue(3)
     one.members[three.me].suspicion = Suspicion(incarnation=1, since=one.clock.now(), scale=1)
     asks = [SubnetAsk(1, NET, ("10.2.0.0/24",), ("10.2.0.9",)), SubnetAsk(2, NET, ("10.3.0.0/24",))]
-    answers = [await answer_for(one.features.addresses.ctx, two.me, ask) for ask in asks * 2]
+    answers = [await grant_or_refuse(one.features.addresses.ctx, two.me, ask) for ask in asks * 2]
     assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2
     assert [[item.body.owner for item in batch] for batch in one.disk.batches] == [[one.me, two.me]] * 2
 
@@ -589,7 +591,7 @@ async def test_subnets_of_both_families_are_added_together_and_are_the_same_agai
         *zip(pair, gateways, strict=True)
     ]
     assert (
-        await answer_for(one.features.addresses.ctx, two.me, SubnetAsk(1, NET, pair, gateways))
+        await grant_or_refuse(one.features.addresses.ctx, two.me, SubnetAsk(1, NET, pair, gateways))
     ).grants == (one.disk.batches[0][0],)
     with pytest.raises(Conflict, match="its gateway is fd00:2::9, not fd00:2::8"):
         await update_network(

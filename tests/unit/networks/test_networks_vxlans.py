@@ -9,7 +9,7 @@ from meshd.config import parse
 from meshd.errors import KernelError
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.model import Endpoint
-from meshd.networks.vxlans import explain, taken
+from meshd.networks.vxlans import explain, foreign_vnis
 from tests.unit.addresses.owners import NET, blue
 
 
@@ -23,11 +23,11 @@ def host():
 
 async def test_devices_of_the_underlays_family_count_which_is_ipv4_until_it_is_known(host):
     host.hosts[host.me] = replace(host.hosts[host.me], vtep=bytes(16))
-    assert await taken(host, host.settings, host.reconciler, host.kernel, encrypted=False) == {
+    assert await foreign_vnis(host, host.settings, host.reconciler, host.kernel, encrypted=False) == {
         7: "device six of this host"
     }
     del host.hosts[host.me]
-    assert await taken(host, host.settings, host.reconciler, host.kernel, encrypted=False) == {
+    assert await foreign_vnis(host, host.settings, host.reconciler, host.kernel, encrypted=False) == {
         7: "device four of this host",
         8: "device other of this host",
     }

@@ -12,7 +12,7 @@ from meshd.state.store import Store
 from meshd.wire import hostkeys
 from meshd.wire.codec import decode_messages, encode_message, join
 from meshd.wire.header import Type
-from meshd.wire.key_exchange import asker_of
+from meshd.wire.key_exchange import requester_of
 from meshd.wire.seal import Sealer
 from tests.sim.world import CLUSTER, OPERATOR, OPERATORS_KEY, RING
 
@@ -51,7 +51,7 @@ def record(number, counter=1, routes=()):
 
 
 def expulsion(n, number=1):
-    signature = OPERATOR.sign(hostkeys.expulsion(CLUSTER, host(n), number))
+    signature = OPERATOR.sign(hostkeys.expulsion_text(CLUSTER, host(n), number))
     return Item(Kind.FORGOTTEN, host(n), Version(number, 1, b"w"), Forgotten("h", "by", 1, number, signature))
 
 
@@ -66,7 +66,7 @@ class Keys(RingKeys):
         return self.make(self.authority, now, wall_ms)
 
     def asked(self, datagram, now, refusal=None):
-        key, question = self.read_question(asker_of(datagram), datagram)
+        key, question = self.read_request(requester_of(datagram), datagram)
         return (
             self.answer(key, question, refusal, now) if refusal or question.version < self.version else None
         )
@@ -79,9 +79,9 @@ class Peer:
         entropy = Random(n).randbytes
         self.knows, self.last = BOOT, {}
         self.sealer = Sealer(host(n), facts(n).session, RING, entropy, lambda: BOOT, lambda _: self.knows)
-        self.sealer.learn(host(0), facts(0).session)
+        self.sealer.set_session(host(0), facts(0).session)
         self.keys = Keys(host(n), Trust(host(n) * 2, CLUSTER, lambda: [OPERATORS_KEY]), RING, entropy)
-        self.keys.know(host(0), facts(0).key)
+        self.keys.remember_public_key(host(0), facts(0).key)
 
 
 class Among:
@@ -99,7 +99,7 @@ class Among:
         self.at_start = self.node.take_events()
         self.node.tick(self.now)
         for _, to in self.node.take_datagrams():
-            self.node.greetings.answered(to)
+            self.node.hello_schedule.answered(to)
 
     def sent(self):
         """Drain (to whom, message); of datagrams without messages, (to whom, type)."""
@@ -112,7 +112,7 @@ class Among:
 
     def read(self, n, datagram):
         sealer = self.peer(n).sealer
-        sealer.learn(host(0), self.node.sealer.session)
+        sealer.set_session(host(0), self.node.sealer.session)
         return decode_messages(sealer.open(datagram, address(0), self.now).plaintext)
 
     def events(self, kind=object):

@@ -547,7 +547,7 @@ def test_one_host_opens_a_few_syncs_at_once_however_many_differ():
 def test_each_direction_of_a_path_is_measured_up_to_what_both_underlays_carry(net):
     net.carries = {("a", "b"): 1400, ("b", "a"): 1450}
     for name, mtu in (("a", 1500), ("b", 9000), ("c", 1500), ("d", 1500)):
-        net.nodes[name].underlay(mtu, net.now)
+        net.nodes[name].set_underlay_mtu(mtu, net.now)
         facts = HostFacts(name, net.address(name).packed, 4789, mtu)
         net.nodes[name].put(
             [Item(Kind.HOST, name.encode() * 16, Version(0, 1, name.encode() * 16), facts)], net.now

@@ -356,7 +356,7 @@ def test_a_renewed_host_drops_its_probes_and_greets_and_syncs_as_at_a_start():
     here = Among(1)
     here.greeted(1)
     here.ping(1, agrees=True)
-    here.node.underlay(1500, here.now)
+    here.node.set_underlay_mtu(1500, here.now)
     here.run(0.1)
     here.events()
     here.node.renew("a test", here.now)
@@ -379,19 +379,22 @@ def probed(here, seconds):
 @pytest.mark.parametrize(("n", "full", "least"), [(1, 1472, 548), (V6, 1452, 1232)])
 def test_probes_fill_an_ip_packet_and_fall_back_to_the_least_of_the_peers_family(n, full, least):
     here = Among(n)
-    here.node.underlay(1500, here.now)
+    here.node.set_underlay_mtu(1500, here.now)
     assert probed(here, 1.1) == [(n, full)] * 3 + [(n, least)]
 
 
 def test_paths_are_measured_up_to_the_underlays_on_record_and_anew_when_asked():
     here = Among(1, 2, disk=[underlay(1, 1400), member(3, Rank.FAILED)])
     node = here.node
-    node.underlay(1500, here.now)
+    node.set_underlay_mtu(1500, here.now)
     assert probed(here, 0.35) == [(1, 1372), (2, 1472)]
     assert here.events() == [PathChanged(host(1)), PathChanged(host(2))]
     assert node.paths == {host(1): Path(host(1), 1400, 1400), host(2): Path(host(2), 1500, 1500)}
     node.measure_path(host(2), here.now)
-    assert [(node.measuring(host(n)), node.carries(host(n))) for n in (1, 2)] == [(False, 1400), (True, 1500)]
+    assert [(node.measuring(host(n)), node.known_path_mtu(host(n))) for n in (1, 2)] == [
+        (False, 1400),
+        (True, 1500),
+    ]
     assert probed(here, 0.35) == [(2, 1472)]
     here.news(2, underlay(2, 1300))
     assert probed(here, 0.35) == [(2, 1272)]
@@ -403,13 +406,13 @@ def test_paths_are_measured_up_to_the_underlays_on_record_and_anew_when_asked():
 def test_no_probe_is_sent_without_a_session():
     here = Among(1)
     here.node.sealer._sessions.forget(host(1))
-    here.node.underlay(1500, here.now)
+    here.node.set_underlay_mtu(1500, here.now)
     assert probed(here, 0.2) == []
 
 
 def test_paths_that_are_due_together_are_all_probed_and_those_that_go_together_all_told_of():
     here = Among(1, 2, disk=[underlay(1, 1400), underlay(2, 1300)])
-    here.node.underlay(1500, here.now)
+    here.node.set_underlay_mtu(1500, here.now)
     here.run(0.25)
     here.node.take_probes()
     here.now += 0.35

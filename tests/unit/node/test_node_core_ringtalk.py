@@ -7,7 +7,7 @@ from node_peers import BOOT, OPERATORS_KEY, Among, address, expulsion, facts, ho
 from meshd.messages import News
 from meshd.model import Forgotten, Item, Kind, Rank, Version
 from meshd.node import JoinAsked, Refused, RingChanged
-from meshd.node.gate import amended
+from meshd.node.gate import next_token_record
 from meshd.swim.events import MemberLeft
 from meshd.wire.header import PREFIX, Type
 from meshd.wire.key_exchange import Answer
@@ -79,7 +79,7 @@ def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_an
     here.run(0.25)
     for n in (1, 2):
         here.peer(n).keys.rotate(here.now, 77 - n)
-        here.node.greetings.greet(address(n), here.now)
+        here.node.hello_schedule.greet(address(n), here.now)
     here.sent()
     assert here.run(0.25) == [(1, Type.HELLO), (1, Type.KEY_ASK), (2, Type.HELLO), (2, Type.KEY_ASK)]
     answer(here, 1)
@@ -119,7 +119,7 @@ def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_n
     datagram = joining.peer(1).last[Type.JOIN_ASK]
     assert (seed.receive(5, datagram), seed.events()) == ([], [JoinAsked(datagram, address(5))])
     token = seed.node.gate.token(INVITATION, once=True, expires_ms=2000, now_ms=0)
-    seed.node.put([amended(token, 1, admitted=(host(6),) * (why_not is Answer.USED_UP))], seed.now)
+    seed.node.put([next_token_record(token, 1, admitted=(host(6),) * (why_not is Answer.USED_UP))], seed.now)
     applicant = seed.node.gate.applicant(datagram, seed.now)
     assert (applicant.host, applicant.question.public) == (host(0), facts(0).key)
     seed.node.admit(applicant, address(5), seed.now, 2000 if why_not is Answer.EXPIRED else 1999)
@@ -127,7 +127,7 @@ def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_n
     sent = joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
     admitted = [(1, Type.HELLO)], [RingChanged(RING, True)]
     assert (sent, joining.events()) == (admitted if why_not is None else ([], [Refused()]))
-    assert why_not is None or joining.node.ring_talk.refusal.reply.answer is why_not
+    assert why_not is None or joining.node.key_exchange.refusal.reply.answer is why_not
 
 
 def test_a_replaced_token_is_not_presented_again_and_its_late_refusal_is_ignored():
@@ -135,15 +135,15 @@ def test_a_replaced_token_is_not_presented_again_and_its_late_refusal_is_ignored
     joining.node.use_seeds([address(1)])
     joining.run(1.25)
     token = seed.node.gate.token(INVITATION, once=True, expires_ms=0, now_ms=0)
-    seed.node.put([amended(token, 1, revoked=True)], seed.now)
+    seed.node.put([next_token_record(token, 1, revoked=True)], seed.now)
     applicant = seed.node.gate.applicant(joining.peer(1).last[Type.JOIN_ASK], seed.now)
     seed.node.admit(applicant, address(5), seed.now, 1)
     seed.sent()
     new = RingKey(10, b"n" * 32)
-    joining.node.ring_talk.offer(new, [address(1)], joining.now)
+    joining.node.key_exchange.rejoin_with_token(new, [address(1)], joining.now)
     joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
-    assert joining.node.ring_talk.refusal is None
-    joining.node.ring_talk.ask_at(address(1), joining.now)
+    assert joining.node.key_exchange.refusal is None
+    joining.node.key_exchange.ask_at(address(1), joining.now)
     joining.sent()
     assert PREFIX.unpack_from(joining.peer(1).last[Type.JOIN_ASK])[2] == new.id
 

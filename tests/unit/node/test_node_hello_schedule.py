@@ -76,7 +76,7 @@ def test_a_change_of_members_brings_the_next_look_forward_and_never_puts_it_off(
     made, _ = greetings()
     run(made, members(MEMBER="alive"), 3.0)
     for now in (3.0, 3.5):
-        made.hurry(now)
+        made.advance_round(now)
         assert made.deadline() == 4.0
 
 

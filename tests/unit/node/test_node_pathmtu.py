@@ -87,7 +87,7 @@ def test_whatever_the_path_carries_is_found_to_the_byte(mine, carries):
 def test_no_more_is_tried_than_the_peer_says_that_it_has():
     wire = Wire(PEER, mine=9000)
     wire.carries[PEER] = 1500
-    wire.paths.told(PEER, 1500, wire.now)
+    wire.paths.set_peer_underlay(PEER, 1500, wire.now)
     wire.run(1.0)
     assert wire.sizes() == [1500]
     assert wire.paths.paths[PEER].tried == 1500
@@ -138,7 +138,7 @@ def test_a_narrow_path_is_tried_again_soon_so_that_its_alarm_ends_when_it_is_men
     [
         lambda paths, now: paths.measure(now),
         lambda paths, now: paths.add(PEER, Address("192.0.2.9", 7947), now),
-        lambda paths, now: paths.told(PEER, 9000, now),
+        lambda paths, now: paths.set_peer_underlay(PEER, 9000, now),
     ],
 )
 def test_a_change_has_the_path_measured_at_once(change):
@@ -156,7 +156,7 @@ def test_a_change_while_a_path_is_measured_has_it_measured_anew():
     wire.run(0.15)
     assert wire.sizes() == [1500]
     wire.silent.clear()
-    wire.paths.told(PEER, 1400, wire.now)
+    wire.paths.set_peer_underlay(PEER, 1400, wire.now)
     wire.run(SEARCH_S)
     assert (wire.sizes(), wire.paths.paths[PEER].tried) == ([1400], 1400)
 
@@ -230,7 +230,7 @@ def test_a_changed_underlay_is_measured_at_once():
     wire.run(1.0)
     wire.sizes()
     wire.paths.underlay(1400, wire.now)
-    wire.paths.told(PEER, 1400, wire.now)
+    wire.paths.set_peer_underlay(PEER, 1400, wire.now)
     wire.run(1.0)
     assert (wire.mtu(), wire.sizes()) == (1400, [1400])
 
@@ -272,13 +272,13 @@ def test_a_silent_peer_gets_three_probes_of_the_full_size_and_of_the_least_and_a
 
 def test_wide_paths_take_turns_in_ten_minutes_and_what_changes_nothing_hurries_none():
     wire = Wire(PEER, OTHER)
-    wire.paths.told(PEER, 1500, 0.0)
+    wire.paths.set_peer_underlay(PEER, 1500, 0.0)
     wire.run(1.0)
     wire.paths.underlay(1500, 1.0)
     wire.paths.add(PEER, AT, 1.0)
-    wire.paths.told(PEER, 1500, 1.0)
-    wire.paths.told(OTHER, 0, 1.0)
-    wire.paths.told(b"no peer", 1400, 1.0)
+    wire.paths.set_peer_underlay(PEER, 1500, 1.0)
+    wire.paths.set_peer_underlay(OTHER, 0, 1.0)
+    wire.paths.set_peer_underlay(b"no peer", 1400, 1.0)
     wire.paths.measure_first(b"no peer", 1.0)
     wire.paths.remove(b"no peer")
     wire.run(900)
@@ -303,7 +303,7 @@ def test_a_peer_that_has_failed_is_probed_no_more_until_it_is_back(after_s):
 @pytest.mark.parametrize(("theirs", "sizes"), [(575, []), (576, [576])])
 def test_an_underlay_below_the_least_of_its_family_is_not_probed(theirs, sizes):
     wire = Wire(PEER)
-    wire.paths.told(PEER, theirs, 0.0)
+    wire.paths.set_peer_underlay(PEER, theirs, 0.0)
     wire.run(1.0)
     assert wire.sizes() == sizes
 

@@ -12,8 +12,8 @@ def test_nothing_leaves_in_the_session_before(seed):
     world = cluster(seed, 4)
     node = world.hosts[1].node
     session = node.sealer.session
-    node.underlay(1500, world.now)
-    node.greetings.greet(world.hosts[2].address, world.now + 60)
+    node.set_underlay_mtu(1500, world.now)
+    node.hello_schedule.greet(world.hosts[2].address, world.now + 60)
     node.tick(world.now + 100)  # pings and probes are sealed, and have not left
     assert node._sender.datagrams
     node.renew("a test", world.now + 100)

@@ -10,8 +10,8 @@ from meshd.config import INCARNATION_MAX
 from meshd.model import Forgotten, Item, Kind, RingKeyFacts, Version
 from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
 from meshd.wire.errors import WireError
-from meshd.wire.hostkeys import expulsion, public_key
-from meshd.wire.key_exchange import Answer, Question, VersionedKey, open_answer, open_question, seal_answer
+from meshd.wire.hostkeys import expulsion_text, public_key
+from meshd.wire.key_exchange import Answer, KeyRequest, VersionedKey, open_answer, open_request, seal_answer
 from meshd.wire.keys import Keyring, RingKey
 
 CLUSTER = b"c" * 16
@@ -26,12 +26,12 @@ def host(name, *keys, operator=OPERATOR):
     trust = Trust(name.encode() * 32, CLUSTER, lambda: [public])
     made = Keys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes)
     for other in NAMES:
-        made.know(other.encode() * 16, public_key(other.encode() * 32))
+        made.remember_public_key(other.encode() * 16, public_key(other.encode() * 32))
     return made
 
 
 def expelled(name, number=1, operator=OPERATOR):
-    return Forgotten(name, "a", 1, number, operator.sign(expulsion(CLUSTER, name.encode() * 16, number)))
+    return Forgotten(name, "a", 1, number, operator.sign(expulsion_text(CLUSTER, name.encode() * 16, number)))
 
 
 def expel(keys, name, number=1):
@@ -73,7 +73,7 @@ def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one
     for each in (a, b):
         expel(each, "c")
     record = a.rotate(10.0, 1000)
-    assert b.told(record.version, record.body, 10.0)
+    assert b.note_key_record(record.version, record.body, 10.0)
     assert ask(b, a, 10.0) is Answer.IN_USE
     assert b.ring(10.0).keys == a.ring(10.0).keys == (a.key,)
 
@@ -83,14 +83,14 @@ def test_a_new_key_takes_the_place_of_the_former_one_also_from_a_host_whose_cloc
     a.rotate(0.0, 5000)
     ask(b, a)
     record = b.rotate(10.0, 1000)
-    assert a.told(record.version, record.body, 10.0)
+    assert a.note_key_record(record.version, record.body, 10.0)
     assert ask(a, b, 10.0, name="b") is Answer.GIVEN
     assert a.key == b.key
 
 
 def test_a_host_s_own_key_never_changes():
     a, c = host("a"), host("c")
-    a.know(b"b" * 16, public_key(b"c" * 32))
+    a.remember_public_key(b"b" * 16, public_key(b"c" * 32))
     a.rotate(0.0, 1000)
     c._me = b"b" * 16
     with pytest.raises(WireError, match="failed authentication"):
@@ -107,8 +107,8 @@ def test_a_host_s_own_key_never_changes():
     ],
 )
 def test_a_version_counts_no_expulsions_that_the_operator_has_not_signed(version, signer, right):
-    assert host("a").proved(version, b"c" * 16, expelled("c", 2, signer).signature) is right
-    assert not host("a").proved(Version(3, 0, b""), b"c" * 16, expelled("c", 2, signer).signature)
+    assert host("a").is_version_signed(version, b"c" * 16, expelled("c", 2, signer).signature) is right
+    assert not host("a").is_version_signed(Version(3, 0, b""), b"c" * 16, expelled("c", 2, signer).signature)
 
 
 def test_an_answer_counts_once_and_soon():
@@ -127,12 +127,12 @@ def test_a_key_from_disk_is_recognised_by_its_record():
     a = host("a")
     record = a.rotate(0.0, 1000)
     restarted = host("a", *a.ring(0.0).keys)
-    assert restarted.told(record.version, record.body, 0.0) is False
+    assert restarted.note_key_record(record.version, record.body, 0.0) is False
     assert restarted.ring(0.0).primary.id == record.body.key_id
     assert restarted.version == record.version
     behind = host("b")
     assert behind.ring(0.0).keys == (FIRST,)
-    assert behind.told(record.version, record.body, 0.0) is True
+    assert behind.note_key_record(record.version, record.body, 0.0) is True
     assert behind.due_to_ask(0.0) is False
     assert behind.due_to_ask(behind.deadline()) is True
 
@@ -141,13 +141,13 @@ def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
     a, joining = host("a"), host("d", RingKey(9, b"i" * 32))
     for why_not, answer in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
         datagram = joining.ask_to_join(joining.key, public_key(b"d" * 32), 0.0)
-        question = open_question(b"i" * 32, datagram)
+        question = open_request(b"i" * 32, datagram)
         assert said(joining.answered(a.answer(b"i" * 32, question, why_not, 0.0), 0.0)) is answer
     assert joining.ring(0.0).keys == (FIRST,)
 
 
 def test_a_refusal_carries_no_key():
-    question = Question(bytes(16), Version(0, 0, b""), b"")
+    question = KeyRequest(bytes(16), Version(0, 0, b""), b"")
     answer, given = open_answer(b"i" * 32, host("a").answer(b"i" * 32, question, Answer.USED_UP, 0.0))
     assert (answer, given.key.secret) == (2, bytes(32))
 
@@ -155,7 +155,7 @@ def test_a_refusal_carries_no_key():
 def test_a_token_does_not_take_a_member_back_to_an_older_key():
     a, b, token = host("a"), host("b"), RingKey(9, b"i" * 32)
     a.rotate(0.0, 1000)
-    newest, question = a.key, open_question(token.secret, a.ask_to_join(token, b"", 0.0))
+    newest, question = a.key, open_request(token.secret, a.ask_to_join(token, b"", 0.0))
     a.answered(b.answer(token.secret, question, None, 0.0), 0.0)
     assert a.key == newest
 
@@ -182,7 +182,7 @@ def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_h
 def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after_an_expulsion():
     a, b = host("a"), host("b")
     for record in reversed([a.rotate(0.0, 4000), a.rotate(0.0, 5000)]):
-        b.told(record.version, record.body, 0.0)
+        b.note_key_record(record.version, record.body, 0.0)
     assert b.rotate(0.0, 1000).version == Version(0, 5001, b"b" * 16)
     expel(b, "c")
     assert b.rotate(0.0, 1000).version == Version(1, 1000, b"b" * 16)
@@ -209,13 +209,13 @@ def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made()
 def test_the_record_of_its_own_key_or_an_older_one_changes_nothing():
     a = host("a")
     for record in (host("b").rotate(0.0, 999), a.rotate(0.0, 1000)):
-        assert a.told(record.version, record.body, 0.0) is False
+        assert a.note_key_record(record.version, record.body, 0.0) is False
     assert (a.ring(0.0).primary, a.deadline()) == (FIRST, 2.0)
 
 
 def test_a_key_is_not_recognised_by_its_id_alone():
     record = host("a").rotate(0.0, 1000)
-    assert host("b", RingKey(record.body.key_id, b"x" * 32)).told(record.version, record.body, 0.0)
+    assert host("b", RingKey(record.body.key_id, b"x" * 32)).note_key_record(record.version, record.body, 0.0)
 
 
 def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_obeys_that_operator():
@@ -223,7 +223,7 @@ def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_ob
     expel(a, "d")
     record = a.rotate(0.0, 1000)
     restarted = host("a", a.key)
-    restarted.told(record.version, record.body, 0.0)
+    restarted.note_key_record(record.version, record.body, 0.0)
     b, c = host("b"), host("c", operator=Ed25519PrivateKey.from_private_bytes(b"x" * 32))
     assert (ask(b, restarted), b.key) == (Answer.IN_USE, a.key)
     assert (ask(c, restarted), c.key) == (None, FIRST)
@@ -233,7 +233,7 @@ def test_a_host_asks_on_until_it_has_the_key_on_record():
     a, b, c = map(host, NAMES)
     a.rotate(0.0, 1000)
     record = c.rotate(0.0, 2000)
-    b.told(record.version, record.body, 0.0)
+    b.note_key_record(record.version, record.body, 0.0)
     ask(b, a)
     assert [b.due_to_ask(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
     ask(b, c, 0.5, name="c")
@@ -251,9 +251,9 @@ def test_the_same_key_given_twice_is_taken_once():
 
 def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
     a = host("a")
-    a.know(b"d" * 16, b"")
+    a.remember_public_key(b"d" * 16, b"")
     assert a.ask(b"d" * 16, 0.0) is a.ask(b"a" * 16, 0.0) is None
-    a.know(b"d" * 16, public_key(b"d" * 32))
+    a.remember_public_key(b"d" * 16, public_key(b"d" * 32))
     assert a.ask(b"d" * 16, 0.0)
 
 
@@ -262,7 +262,7 @@ def test_the_last_256_questions_are_open():
     asked = [joining.ask_to_join(FIRST, b"", 0.0) for _ in range(257)]
     assert len({datagram[12:24] for datagram in asked}) == 257, "each has its own nonce"
     first, second = (
-        a.answer(FIRST.secret, open_question(FIRST.secret, each), None, 0.0) for each in asked[:2]
+        a.answer(FIRST.secret, open_request(FIRST.secret, each), None, 0.0) for each in asked[:2]
     )
     with pytest.raises(WireError, match="does not match any pending request"):
         joining.answered(first, 0.0)
@@ -280,7 +280,7 @@ def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
 @pytest.mark.parametrize("public", [b"short", bytes(32)], ids=["short", "of low order"])
 def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
     a = host("a")
-    a.know(b"d" * 16, public)
+    a.remember_public_key(b"d" * 16, public)
     assert a.ask(b"d" * 16, 0.0) is None
     with pytest.raises(WireError, match="own key is not known"):
         a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
@@ -288,6 +288,6 @@ def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
 
 def test_an_answer_that_this_version_does_not_know_brings_no_key():
     joining, given = host("d"), VersionedKey(Version(0, 0, b""), RingKey(0, bytes(32)))
-    question = open_question(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
+    question = open_request(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
     assert joining.answered(seal_answer(FIRST.secret, question, 200, given, bytes(12)), 0.0) is None
     assert joining.key == FIRST

@@ -14,7 +14,7 @@ from meshd.plan.desired import (
     desired_parts,
     member_elements,
     network_mtu,
-    outward,
+    networks_with_egress,
 )
 from meshd.plan.elements import element
 from meshd.plan.firewall import link_local
@@ -384,12 +384,12 @@ def test_a_network_with_virtual_addresses_lets_every_port_claim_them_and_its_tun
 def test_what_leads_outside_is_told_by_family():
     dark = msgspec.structs.replace(OVERLAY, name="dark", internal=True)
     lan = Network("lan", "macvlan", OVERLAY.subnets)
-    assert [*outward([OVERLAY, dark, lan], 4)] == [OVERLAY.name]
-    assert [*outward([OVERLAY, dark, lan], 6)] == []
+    assert [*networks_with_egress([OVERLAY, dark, lan], 4)] == [OVERLAY.name]
+    assert [*networks_with_egress([OVERLAY, dark, lan], 6)] == []
 
 
 def test_a_network_with_both_families_leads_outside_by_both():
-    assert [*outward([DUAL], 4)] == [*outward([DUAL], 6)] == ["blue"]
+    assert [*networks_with_egress([DUAL], 4)] == [*networks_with_egress([DUAL], 6)] == ["blue"]
 
 
 def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
@@ -531,7 +531,10 @@ def test_a_host_failed_for_days_is_still_let_in():
 
 
 def test_a_bridge_network_and_one_without_a_default_route_lead_outside_too():
-    assert [*outward([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4)] == ["lan", "blue"]
+    assert [*networks_with_egress([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4)] == [
+        "lan",
+        "blue",
+    ]
 
 
 @pytest.mark.parametrize("options", [{"default-route": "yes"}, {"isolate-ports": "no"}])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.plan.expiry import aged, failed_since
+from meshd.plan.expiry import failed_since, long_failed
 from tests.plan_world import B, C
 
 HOUR = 3600.0
@@ -26,4 +26,4 @@ def test_a_host_is_failed_since_it_was_first_seen_so_and_being_alive_between_sta
     ],
 )
 def test_rows_age_by_the_hour(now, age_s, others_alive, expected):
-    assert aged({B: 0.0, C: 20 * HOUR}, now, age_s, others_alive=others_alive) == expected
+    assert long_failed({B: 0.0, C: 20 * HOUR}, now, age_s, others_alive=others_alive) == expected

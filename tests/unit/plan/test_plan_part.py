@@ -36,7 +36,7 @@ def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
     gone = world.endpoints[second] = replace(world.endpoints[second], published=("80:80/tcp",))
     part = desired_parts(world.view())[BLUE]
     remove_local(part, second)
-    assert (part.own, part.publishing, has_conflict(part, id_of("new"), gone)) == (set(), set(), True)
+    assert (part.host_access, part.publishing, has_conflict(part, id_of("new"), gone)) == (set(), set(), True)
     remove_local(part, first)
     assert not has_conflict(part, id_of("new"), gone)
 

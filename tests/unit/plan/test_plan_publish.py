@@ -9,7 +9,15 @@ from meshd.config import ARRAY_MAX, PUBLISHED_PORTS_MAX
 from meshd.errors import BadRequest
 from meshd.plan import names
 from meshd.plan.desired import desired
-from meshd.plan.publish import PUBLISHED_RANGE_MAX, Publication, Published, joined, parse_all, recorded, shown
+from meshd.plan.publish import (
+    PUBLISHED_RANGE_MAX,
+    Publication,
+    Published,
+    display_ports,
+    merge_adjacent,
+    parse_all,
+    stored_form,
+)
 from tests.plan_world import blue_on_two_hosts, id_of
 
 WRITTEN = {
@@ -101,7 +109,7 @@ def test_a_range_that_is_kept_in_parts_is_shown_whole_and_all_else_as_it_is():
     said = ("1000-6000:2000-7000/udp", "10000-11023:10000-11023/udp", "80:80/tcp", "81:81/tcp")
     kept = tuple(map(str, parse_all(said)))
     assert len(kept) == 8
-    assert shown((*kept, "80:80/quic")) == [*said, "80:80/quic"]
+    assert display_ports((*kept, "80:80/quic")) == [*said, "80:80/quic"]
 
 
 def test_thousands_of_ports_that_do_not_lie_side_by_side_are_refused():
@@ -148,7 +156,7 @@ def test_who_stands_against_a_publication_is_found_as_by_a_look_at_all(steps, wa
     assert told == against
     for id_ in plain:
         published.put(id_, ())
-    assert (published._of, published._filed) == ({}, {})
+    assert (published._of, published._buckets) == ({}, {})
 
 
 def test_only_a_container_with_published_ports_gets_back_what_it_sends_there_itself():
@@ -167,7 +175,7 @@ def test_a_range_is_found_at_its_own_ports_and_protocol_alone():
 
 
 def test_what_cannot_be_read_is_shown_also_behind_a_full_range():
-    assert shown(["1-1024:1-1024/tcp", "?"]) == ["1-1024:1-1024/tcp", "?"]
+    assert display_ports(["1-1024:1-1024/tcp", "?"]) == ["1-1024:1-1024/tcp", "?"]
 
 
 def test_ports_are_joined_by_address_family_and_protocol():
@@ -178,7 +186,7 @@ def test_ports_are_joined_by_address_family_and_protocol():
         "192.0.2.2:{0}:{0}/tcp",
         "{0}:{0}/udp",
     )
-    found = joined(Publication.parse(form.format(port)) for port in (2, 1, 2) for form in forms)
+    found = merge_adjacent(Publication.parse(form.format(port)) for port in (2, 1, 2) for form in forms)
     assert [*map(str, found)] == [form.format("1-2") for form in forms]
 
 
@@ -191,7 +199,7 @@ def test_a_port_that_differs_in_anything_continues_no_range(other):
 
 def test_as_many_ports_as_a_record_holds_are_kept_as_they_were_said():
     said = tuple(Publication(0, None, port, port, 1, 6) for port in range(1, 1025))
-    assert recorded(said) == said
+    assert stored_form(said) == said
 
 
 def test_each_port_of_an_endpoint_is_found_anywhere_in_a_range_until_the_endpoint_goes():

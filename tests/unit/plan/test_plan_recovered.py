@@ -62,7 +62,7 @@ def far_ends(world):
 def recover(kernel, ends):
     again = World(hosts={A: HOSTS[A]})
     again.networks = recovered.networks(kernel, MARK, A, 1)
-    for each in recovered.running(kernel, MARK, ends, {}):
+    for each in recovered.running_endpoints(kernel, MARK, ends, {}):
         id_, layout = recovered.endpoint_id(each), Layout.build(BLUE, again.networks[BLUE])
         again.endpoints[id_] = recovered.endpoint(each, layout, A, 1)
         again.attachments[id_] = recovered.attachment(each, id_, "boot")
@@ -157,17 +157,17 @@ def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
     assert made_by_attach(kernel.links[WEB])
     if not row:
         kernel.fdb = {}
-    assert bool(recovered.running(kernel, MARK, {WEB: far}, {})) == runs
+    assert bool(recovered.running_endpoints(kernel, MARK, {WEB: far}, {})) == runs
 
 
 def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
     world = world_of()
     kernel, ends = desired(world.view()), far_ends(world)
-    found = recovered.running(kernel, MARK, ends, {})
+    found = recovered.running_endpoints(kernel, MARK, ends, {})
     kernel.fdb[FdbKey(WEB, b"\2" * 6, "master")] = FdbTarget()
     kernel.links["first"] = Link("first", "veth", names.alias(MARK, BLUE), 1500)
     assert len(found) == len(ends)
-    assert recovered.running(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
+    assert recovered.running_endpoints(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
 
 
 def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_address():
@@ -176,8 +176,8 @@ def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_
     kernel = Kernel(
         links={device: Link(device, "macvlan", names.container_device_alias(MARK, BLUE, id_), 1500)}
     )
-    assert recovered.running(kernel, MARK, {device: replace(far, ips=())}, {7: "eth1"}) == []
-    (found,) = recovered.running(kernel, MARK, {device: far}, {7: "eth1"})
+    assert recovered.running_endpoints(kernel, MARK, {device: replace(far, ips=())}, {7: "eth1"}) == []
+    (found,) = recovered.running_endpoints(kernel, MARK, {device: far}, {7: "eth1"})
     assert (recovered.endpoint_id(found), found.mac, found.ips) == (id_, far.mac, packed("10.1.0.2"))
     at = recovered.attachment(found, id_, "boot")
     assert (at.ifname, at.host_if, at.peer_if, at.parent, at.parent_index) == (
@@ -207,13 +207,13 @@ def test_a_bridge_without_a_subnet_gives_no_network():
 
 def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
     mine, all_ = [HOSTS[A].vtep], [facts.vtep for facts in HOSTS.values()]
-    assert not recovered.knew_others(desired(world_of().view()), mine)
+    assert not recovered.had_peers(desired(world_of().view()), mine)
     world = blue_on_two_hosts()
     assert world.endpoints[id_of("db")].host == B
-    assert recovered.knew_others(desired(world.view()), all_)
+    assert recovered.had_peers(desired(world.view()), all_)
     world.release("db")
-    assert recovered.knew_others(desired(world.view()), mine)
-    assert not recovered.knew_others(desired(world.view()), all_)
+    assert recovered.had_peers(desired(world.view()), mine)
+    assert not recovered.had_peers(desired(world.view()), all_)
 
 
 @pytest.mark.parametrize("flushed", [False, True])
@@ -249,14 +249,14 @@ def test_a_device_with_another_mark_is_no_container(alias):
     world = world_of()
     kernel = desired(world.view())
     kernel.links[WEB] = replace(kernel.links[WEB], alias=alias)
-    assert recovered.running(kernel, MARK, {WEB: far_ends(world)[WEB]}, {}) == []
+    assert recovered.running_endpoints(kernel, MARK, {WEB: far_ends(world)[WEB]}, {}) == []
 
 
 def test_only_the_pair_with_the_hosts_mac_is_the_hosts_own_endpoint():
     world = world_of(host_access=True)
     kernel, db = desired(world.view()), names.veth(id_of("db"))
     kernel.fdb = {key: target for key, target in kernel.fdb.items() if key.dev != db}
-    (found,) = recovered.running(kernel, MARK, dict.fromkeys(far_ends(world)), {})
+    (found,) = recovered.running_endpoints(kernel, MARK, dict.fromkeys(far_ends(world)), {})
     assert (found.own, found.ips) == (True, world.endpoints[id_of("host")].ips)
 
 

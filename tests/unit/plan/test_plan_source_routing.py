@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.model import Endpoint, Network, Subnet
-from meshd.plan.source_routing import MAIN, OWN, SERVERS, SPECIFIC, Rule, ways
+from meshd.plan.source_routing import MAIN, OWN, SERVERS, SPECIFIC, Rule, source_routes
 from tests.plan_world import A, ip4
 
 BLUE = bytes(16)
@@ -15,7 +15,7 @@ GATEWAYS = [(4, "10.1.0.1"), (6, "fd01::1")]
 
 
 def test_each_address_has_a_table_with_its_network_and_the_gateway():
-    v4, v6 = ways(NETWORK, WEB, GATEWAYS)
+    v4, v6 = source_routes(NETWORK, WEB, GATEWAYS)
     assert (v4.prefixes, v4.gateway) == (["10.1.0.0/24", "10.2.0.0/24"], "10.1.0.1")
     assert (v6.prefixes, v6.gateway) == (["fd01::/64"], "fd01::1")
     assert v4.rules == [
@@ -29,15 +29,15 @@ def test_each_address_has_a_table_with_its_network_and_the_gateway():
 
 def test_a_published_udp_port_is_answered_its_way_by_a_server_that_names_no_address():
     web = msgspec.structs.replace(WEB, published=("8080:80/tcp", "53:5353/udp", "90-92:80-82/udp"))
-    for way in ways(NETWORK, web, GATEWAYS):
+    for way in source_routes(NETWORK, web, GATEWAYS):
         assert way.rules[3:] == [Rule(OWN, way.table, "", 17, ports) for ports in ((80, 82), (5353, 5353))]
 
 
 def test_interfaces_have_tables_of_their_own_and_a_network_without_a_gateway_no_way():
     other = msgspec.structs.replace(WEB, ifname="eth2")
-    tables = {way.table for each in (WEB, other) for way in ways(NETWORK, each, GATEWAYS)}
+    tables = {way.table for each in (WEB, other) for way in source_routes(NETWORK, each, GATEWAYS)}
     assert len(tables) == 2
-    assert list(ways(NETWORK, WEB, [])) == []
+    assert list(source_routes(NETWORK, WEB, [])) == []
     for version, ip in zip((4, 6), WEB.ips, strict=True):
-        (way,) = ways(NETWORK, msgspec.structs.replace(WEB, ips=(ip,)), GATEWAYS)
+        (way,) = source_routes(NETWORK, msgspec.structs.replace(WEB, ips=(ip,)), GATEWAYS)
         assert (way.version, way.ifname) == (version, "eth1")

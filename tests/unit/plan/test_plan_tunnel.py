@@ -5,7 +5,7 @@ import pytest
 
 from meshd.model import HostFacts
 from meshd.plan import names, tunnel
-from meshd.plan.tunnel import ROUTES, SeenPeer, Steps, TunnelState
+from meshd.plan.tunnel import ROUTES, PeerState, Steps, TunnelState
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -27,7 +27,7 @@ def wanted(hosts=HOSTS, called=()):
 def as_wanted(want, silent_s=5.0, **peer):
     """What the kernel tells once all is as it should be."""
     peers = {
-        key: SeenPeer(**{"address": one.address, "endpoint": one.endpoint, "port": one.port,
+        key: PeerState(**{"address": one.address, "endpoint": one.endpoint, "port": one.port,
                          "keepalive": one.keepalive, "silent_s": silent_s} | peer)
         for key, one in want.peers.items()
     }  # fmt: skip

@@ -15,7 +15,9 @@ def test_a_copy_has_the_endpoints_that_are_coming_and_shares_no_mapping(narrow):
     new = world.endpoint("new", BLUE, A, "10.1.0.9")
     expected = copy.deepcopy(replace(world.view(), bridges=bridges))
     view = replace(
-        world.view(), bridges=bridges, coming={new: (world.endpoints.pop(new), world.attachments.pop(new))}
+        world.view(),
+        bridges=bridges,
+        pending_attaches={new: (world.endpoints.pop(new), world.attachments.pop(new))},
     )
     made = view.narrow([new, id_of("web"), id_of("gone")]) if narrow else view.frozen()
     assert made.whole() == expected
@@ -30,7 +32,8 @@ def test_of_endpoints_that_are_coming_a_narrow_copy_has_those_asked_for():
     world = blue_on_two_hosts()
     ids = [world.endpoint(name, BLUE, A, "10.1.0.9") for name in "abc"]
     view = replace(
-        world.view(), coming={id_: (world.endpoints.pop(id_), world.attachments.pop(id_)) for id_ in ids}
+        world.view(),
+        pending_attaches={id_: (world.endpoints.pop(id_), world.attachments.pop(id_)) for id_ in ids},
     )
     narrow = view.narrow(ids[1:])
     assert narrow.endpoints.keys() == narrow.attachments.keys() == {*ids[1:]}

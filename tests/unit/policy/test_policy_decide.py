@@ -236,8 +236,10 @@ def test_the_deltas_add_up_to_the_permits_of_a_policy_built_at_once(seed):
 
 
 def test_an_endpoint_stays_isolated_in_whatever_order_a_replacement_arrives():
-    old, new = (records.written(Isolation(NET, text), None, ME, local=False) for text in ("db", "app=db"))
-    for order in itertools.permutations([new, records.ended(old, ME, [new])]):
+    old, new = (
+        records.entry_record(Isolation(NET, text), None, ME, local=False) for text in ("db", "app=db")
+    )
+    for order in itertools.permutations([new, records.tombstone(old, ME, [new])]):
         store, policies = Store(bytes(32)), records.Policies()
         for item in (old, *order):
             policies.follow(*store.merge(item))
@@ -247,7 +249,7 @@ def test_an_endpoint_stays_isolated_in_whatever_order_a_replacement_arrives():
 
 def test_a_record_that_changes_its_network_leaves_nothing_on_the_first():
     store, policies = Store(bytes(32)), records.Policies()
-    item = records.written(Rule(NET, "*", "*"), None, ME, local=False)
+    item = records.entry_record(Rule(NET, "*", "*"), None, ME, local=False)
     moved = replace(item, version=item.version._replace(counter=1), body=Rule(ME, "*", "*"))
     for each in (item, moved):
         policies.follow(*store.merge(each))

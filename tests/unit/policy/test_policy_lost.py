@@ -66,7 +66,7 @@ async def adopted_site():
     site = PolicySite()
     await made(site.cluster)
     item = networks.resolve(site.cluster, "blue")
-    await site.cluster.writer.commit([update.changed(site.cluster, item, name=recovered.name(item.id))])
+    await site.cluster.writer.commit([update.next_record(site.cluster, item, name=recovered.name(item.id))])
     return site, item.id
 
 

@@ -34,7 +34,7 @@ class Site(PolicySite):
     async def earlier_rule(self, source, to):
         """Write a rule as a version without the keyword did."""
         rule = Rule(self.cluster.networks.named("blue"), source, to)
-        await self.cluster.writer.commit([records.written(rule, None, self.cluster.me, local=False)])
+        await self.cluster.writer.commit([records.entry_record(rule, None, self.cluster.me, local=False)])
 
 
 @pytest.fixture

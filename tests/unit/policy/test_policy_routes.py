@@ -49,7 +49,7 @@ async def test_a_rule_opens_one_port_of_an_isolated_endpoint_on_every_host(site)
     await site.allow("app=web", "app=db", "5432")
     assert (await site.judge("web", "db", "5432")).allowed
     kinds = [
-        event["kind"] for event in site.world.hosts[1].events.kept() if event["kind"].startswith("policy")
+        event["kind"] for event in site.world.hosts[1].events.recent() if event["kind"].startswith("policy")
     ]
     assert kinds == ["policy-added", "policy-added", "policy-removed", "policy-added"]
 

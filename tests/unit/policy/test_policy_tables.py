@@ -2,7 +2,7 @@
 
 import random
 
-from meshd.policy.classes import Class, ClassNumbers
+from meshd.policy.classes import ClassNumbers, PeerClass
 from meshd.policy.selectors import HOST
 from tests.support.policy import LOCAL, NET, REMOTE, Model, port
 
@@ -57,7 +57,7 @@ def test_only_tracking_is_left_after_the_last_isolated_port_is_deleted():
 
 
 def test_classes_whose_hashes_collide_get_different_numbers():
-    numbers, peers = ClassNumbers(), Class(4, frozenset([HOST]))
+    numbers, peers = ClassNumbers(), PeerClass(4, frozenset([HOST]))
     first, second = (numbers.take(NET, peers) for _ in range(2))
     numbers.release(first)
     assert numbers.take(NET, peers) == first != second

@@ -156,7 +156,7 @@ async def test_settings_that_a_merge_drops_are_announced(autojump_clock):
     one, two = await split(world, broadcast=True)
     await run(one)
     await settle(world)
-    (event,) = [each for each in two.events.kept() if each["kind"] == "conflict"]
+    (event,) = [each for each in two.events.recent() if each["kind"] == "conflict"]
     assert event["text"].endswith("was merged into the other, which differs in: broadcast")
 
 
@@ -185,7 +185,7 @@ async def test_a_rule_that_was_removed_from_the_twin_stays_on_the_keeper(autojum
         await host.features.policy.editor.allow("shop", "app", "db", ())
     await trio.sleep(1)
     (rule,) = two.store.live(Kind.RULE)
-    await two.writer.commit([records.ended(rule, two.me, now_ms=two.clock.wall_ms())])
+    await two.writer.commit([records.tombstone(rule, two.me, now_ms=two.clock.wall_ms())])
     await settle(world)
     assert ([*one.networks], contents(one, HIGH)[1]) == ([HIGH], ["app db"])
 
@@ -194,7 +194,9 @@ async def test_policy_from_an_earlier_version_is_not_merged_into_a_network_in_us
     world = World(2)
     one, two = await split(world)
     await run(one)
-    await two.writer.commit([edits.bare(records.written(Isolation(LOW, "*"), None, two.me, local=False))])
+    await two.writer.commit(
+        [edits.without_metadata(records.entry_record(Isolation(LOW, "*"), None, two.me, local=False))]
+    )
     await settle(world)
     assert "from an earlier version" in alarms(one)[0]
     assert contents(one, HIGH) == ([], [], {})

@@ -12,7 +12,7 @@ from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
-from meshd.hosts.health import shut
+from meshd.hosts.health import blocked_forwarding_alarm
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
 from meshd.node.sync_status import ALONE_S
@@ -91,9 +91,12 @@ async def test_a_device_that_nobody_takes_into_the_container_is_given_time_whoev
 
 def test_a_forward_chain_that_takes_no_accepts_is_named_with_what_opens_it():
     blocked = {("nft", f"accepts in {name}"): KernelError("shut", remedy=f"open {name}") for name in "ab"}
-    assert shut({}) is None
-    assert shut(blocked).summary == "accepts in a are missing (meshctl diff has 1 more): shut"
-    assert shut(blocked).remedy == "open a"
+    assert blocked_forwarding_alarm({}) is None
+    assert (
+        blocked_forwarding_alarm(blocked).summary
+        == "accepts in a are missing (meshctl diff has 1 more): shut"
+    )
+    assert blocked_forwarding_alarm(blocked).remedy == "open a"
 
 
 @pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.005, 5.0), (0.02, 20.0), (3.0, 30.0)])

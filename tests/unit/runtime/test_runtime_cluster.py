@@ -44,7 +44,7 @@ from meshd.swim.events import Cloned
 from meshd.swim.own import CLONE_QUIET_S
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
-from meshd.wire.proofs import content
+from meshd.wire.proofs import unsigned_content
 from tests.support.single import FACTS, ME, OTHER, PEER, SUBNET, cluster
 
 __all__ = ["cluster"]
@@ -77,7 +77,7 @@ async def test_a_host_that_drains_already_tells_nobody_again(cluster):
     for draining in (False, True, True, False, False):
         await cluster.features.hosts.own_record.drain(draining)
         assert cluster.draining == draining
-    assert [event["kind"] for event in cluster.events.kept()] == ["host-drained", "host-undrained"]
+    assert [event["kind"] for event in cluster.events.recent()] == ["host-drained", "host-undrained"]
 
 
 async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_learnt_what_it_gave(cluster):
@@ -94,7 +94,7 @@ async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_lea
 async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     odd = Item(31, ME, Version(0, 1, PEER), Opaque(b"\xa3new"))
     views = [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)]
-    cluster.node._take(odd, PEER, cluster.clock.now())
+    cluster.node._accept_record(odd, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
@@ -122,9 +122,9 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     root = genesis(id_, 256, PEER, ())
     twice = [grant_item(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
     for each in (item, root, *twice):
-        cluster.node._take(decode_item(encode_item(each)), PEER, cluster.clock.now())
+        cluster.node._accept_record(decode_item(encode_item(each)), PEER, cluster.clock.now())
         cluster.gossip.pump()
-    assert content(cluster.store.get(Kind.NETWORK, id_)) == content(item)
+    assert unsigned_content(cluster.store.get(Kind.NETWORK, id_)) == unsigned_content(item)
     assert id_ not in cluster.networks
     assert networks.live(cluster) == []
     with pytest.raises(Conflict) as caught:
@@ -145,9 +145,9 @@ async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cl
         root,
         Item(Kind.NETWORK, id_, Version(0, 0, PEER), network),
     ):  # both are merged before either is seen
-        cluster.node._take(item, PEER, cluster.clock.now())
+        cluster.node._accept_record(item, PEER, cluster.clock.now())
     cluster.gossip.pump()
-    told = [event["kind"] for event in cluster.events.kept() if event.get("network") == "blue"]
+    told = [event["kind"] for event in cluster.events.recent() if event.get("network") == "blue"]
     assert told == ["network-created"]
     assert cluster.networks[id_].subnets == network.subnets
 
@@ -188,7 +188,7 @@ async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_
     with pytest.raises(
         StateError, match=r"the same identity as the host at 192\.0\.2\.2, which was running first"
     ):
-        await duplicate_id.give_way(str(tmp_path), "192.0.2.2")
+        await duplicate_id.stop_as_copy(str(tmp_path), "192.0.2.2")
     assert identity.load(tmp_path, b"s" * 32, os.urandom, "machine").cloned
 
 
@@ -214,7 +214,7 @@ async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_new
     newer = Item(Kind.HOST, ME, Version(1, 0, OTHER), FACTS)
     with monkeypatch.context() as patched:
         patched.setattr(cluster.journal, "append", full)
-        cluster.node._take(newer, PEER, cluster.clock.now())
+        cluster.node._accept_record(newer, PEER, cluster.clock.now())
         cluster.gossip.pump()
         await trio.sleep(1)
     await cluster.features.hosts.own_record.publish(FACTS)
@@ -238,7 +238,7 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     def twin(counter):
         facts = HostFacts("h", bytes((192, 0, 2, 9)), 4789, 1500)
         item = Item(Kind.HOST, ME, Version(0, 2 * cluster.clock.wall_ms() + counter, ME), facts)
-        cluster.node._take(item, PEER, cluster.clock.now())
+        cluster.node._accept_record(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
         return item
 
@@ -246,13 +246,13 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     await trio.sleep(0.1)
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "an older life's, as far as is known"
     cluster.alarms.report(CLONED("copied"))
-    cluster.node.swim._own.clone_heard_at = cluster.clock.now()
+    cluster.node.swim._own_claim.clone_heard_at = cluster.clock.now()
     last = twin(9)
     await trio.sleep(0.1)
-    await cluster.features.hosts.own_record.uphold()
+    await cluster.features.hosts.own_record.republish_if_stale()
     assert cluster.store.get(Kind.HOST, ME) == last
-    cluster.node.swim._own.clone_heard_at -= CLONE_SILENT_S
-    await cluster.features.hosts.own_record.uphold()
+    cluster.node.swim._own_claim.clone_heard_at -= CLONE_SILENT_S
+    await cluster.features.hosts.own_record.republish_if_stale()
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "the other has stopped"
 
 
@@ -281,7 +281,7 @@ async def test_a_host_that_lost_its_disk_does_not_take_its_floor_back(cluster):
     (raised,) = peer.collect(ME)
     peer.merge(raised)
     assert peer.merge(cluster.store.get(Kind.HOST, ME)) == []
-    cluster.node._take(raised, PEER, cluster.clock.now())
+    cluster.node._accept_record(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     await trio.testing.wait_all_tasks_blocked()
     await cluster.disk.flush()
@@ -301,7 +301,7 @@ async def attached_below_the_floor(cluster):
     raised = msgspec.structs.replace(
         facts, version=facts.version._replace(incarnation=500), body=msgspec.structs.replace(FACTS, floor=500)
     )
-    cluster.node._take(raised, PEER, cluster.clock.now())
+    cluster.node._accept_record(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(Kind.ENDPOINT, id_) is None
     assert cluster.endpoints[id_] == endpoint, "until it is written anew, it stays in the kernel"
@@ -315,7 +315,7 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     written = await attached_below_the_floor(cluster)
     later = msgspec.structs.replace(written, version=written.version._replace(counter=1), seq=501)
     if known:
-        cluster.node._take(later, PEER, cluster.clock.now())
+        cluster.node._accept_record(later, PEER, cluster.clock.now())
         cluster.gossip.pump()
     await cluster.features.endpoints.voided.revive()
     assert not cluster.features.endpoints.voided.records
@@ -351,7 +351,9 @@ async def test_a_port_is_taken_by_an_endpoint_of_this_host_and_not_by_anothers(c
 async def test_a_host_is_called_by_its_id_once_another_has_its_name(cluster):
     for host, shown in ((PEER, "p"), (OTHER, PEER.hex()[:8])):
         facts = MemberFacts("p", Address("192.0.2.2", host[0]).packed, 7947, host)
-        cluster.node._take(Item(Kind.MEMBER, host, Version(1, 0, host), facts), None, cluster.clock.now())
+        cluster.node._accept_record(
+            Item(Kind.MEMBER, host, Version(1, 0, host), facts), None, cluster.clock.now()
+        )
         cluster.gossip.pump()
         assert cluster.host_name(PEER) == shown
 
@@ -387,7 +389,7 @@ async def test_a_leave_releases_what_was_being_attached_when_it_began(cluster, m
 
     cluster.attachments[b"e" * 16] = Attachment("boot", 7, "", "eth0", "mh1", "mp1")
     monkeypatch.setattr(leave, "detach_all", release)
-    monkeypatch.setattr(leave, "_good_bye", lambda _: None)
+    monkeypatch.setattr(leave, "_announce_and_stop", lambda _: None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slowly)
         await trio.testing.wait_all_tasks_blocked()

@@ -139,13 +139,17 @@ async def test_rows_of_a_host_go_after_hours_of_failure_unless_this_one_is_alone
     mock_clock.jump(3599)
     cluster.use(parse("[gossip]\nfailed_rows_age_h = 1", "f"))
     cluster.features.hosts.expiry.check()
-    assert (cluster.features.hosts.expiry.failed_since, cluster.view().aged, told) == ({PEER: 0.0}, set(), [])
+    assert (cluster.features.hosts.expiry.failed_since, cluster.view().long_failed, told) == (
+        {PEER: 0.0},
+        set(),
+        [],
+    )
     mock_clock.jump(1)
     for _ in range(2):
         cluster.features.hosts.expiry.check()
-    assert (cluster.view().aged, told.take()) == ({PEER}, [EVERYTHING])
+    assert (cluster.view().long_failed, told.take()) == ({PEER}, [EVERYTHING])
     hear(cluster, member(OTHER, Rank.FAILED))
-    assert (cluster.view().aged, told) == (set(), [EVERYTHING])
+    assert (cluster.view().long_failed, told) == (set(), [EVERYTHING])
     assert events(cluster, "member-alive", "member-failed", "member-left") == [
         {"kind": "rows-aged", "host": "p", "id": PEER.hex()}
     ]
@@ -234,7 +238,7 @@ async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile
 
 async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster, told):
     hear(cluster, Item(Kind.HOST, ME, Version(7, 2**60, OTHER), FACTS))
-    await cluster.features.hosts.own_record.uphold()
+    await cluster.features.hosts.own_record.republish_if_stale()
     assert cluster.store.get(Kind.HOST, ME).version == (7, 2**60 + 1, ME)
 
 
@@ -246,7 +250,7 @@ async def test_a_host_defends_its_record_only_when_a_peer_sends_another_version(
         hear(cluster, item)
     else:
         await cluster.writer.commit([item])
-    assert (cluster.features.hosts.own_record.uphold in started) == (host == ME and from_peer)
+    assert (cluster.features.hosts.own_record.republish_if_stale in started) == (host == ME and from_peer)
 
 
 async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(cluster):
@@ -303,7 +307,7 @@ async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(
         [501, 502],
         {},
     )
-    await cluster.features.hosts.own_record.uphold()
+    await cluster.features.hosts.own_record.republish_if_stale()
     assert cluster.hosts[ME] == raised
 
 

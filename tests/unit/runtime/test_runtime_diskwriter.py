@@ -34,10 +34,10 @@ class Disk:
         self.append(("compact", *items))
         self.size = 0
 
-    def keep_reserve(self):
+    def reserve_space(self):
         self.append("reserve")
 
-    def spend_reserve(self):
+    def release_reserve(self):
         self.done.append("spend")
 
 
@@ -55,7 +55,7 @@ async def test_a_commit_is_written_at_once_and_notes_together_a_moment_later_in_
     assert (disk.done.pop(), trio.current_time()) == ([KEY], 0)
     await trio.sleep(0.05)
     for entry in (LIVE, KEY, DEAD):
-        disk.writer.note(entry)
+        disk.writer.write_later(entry)
         await trio.sleep(0.03)
     assert disk.done == []
     await trio.sleep(0.02)
@@ -65,7 +65,7 @@ async def test_a_commit_is_written_at_once_and_notes_together_a_moment_later_in_
 @pytest.mark.parametrize("error", [OSError(errno.EIO, "broken"), OSError("broken")])
 async def test_a_disk_that_refused_is_tried_again_on_demand(disk, error, autojump_clock):
     disk.refusals = [error] * 2
-    disk.writer.keep_reserve()
+    disk.writer.reserve_space()
     for _ in range(2):
         await trio.sleep(1)
         assert disk.writer.trouble == "broken"
@@ -88,7 +88,7 @@ async def test_the_reserve_is_for_nothing_but_releases_on_a_full_disk(
     disk, number, entries, taken, autojump_clock
 ):
     disk.refusals = [OSError(number, "no")]
-    disk.writer.note(LIVE)
+    disk.writer.write_later(LIVE)
     with (
         nullcontext()
         if taken
@@ -110,7 +110,7 @@ async def test_a_journal_is_compacted_above_8_mib_and_after_a_refusal_a_mib_late
 async def test_a_write_that_has_begun_is_finished_when_the_daemon_stops(autojump_clock):
     disk = Disk()
     async with trio.open_nursery() as nursery:
-        disk.writer.trouble, disk.keep_reserve = "full", nursery.cancel_scope.cancel
+        disk.writer.trouble, disk.reserve_space = "full", nursery.cancel_scope.cancel
         nursery.start_soon(disk.writer.run, list)
         await disk.writer.commit([KEY])
     assert disk.done == [[KEY]]
@@ -160,6 +160,6 @@ async def test_all_who_still_wait_hear_that_the_daemon_stops(autojump_clock):
 
 
 async def test_notes_are_written_before_the_commit_that_follows_them(disk, autojump_clock):
-    disk.writer.note(LIVE)
+    disk.writer.write_later(LIVE)
     await disk.writer.commit([DEAD])
     assert disk.done == [[LIVE, DEAD]]

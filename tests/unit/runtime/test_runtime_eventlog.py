@@ -19,7 +19,7 @@ from meshd.model import (
 from meshd.plan.changes.ops import DelLink
 from meshd.plan.objects import Chain
 from meshd.runtime.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, EventLog
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.swim.events import MemberAlive, MemberDegraded, MemberFailed
@@ -59,9 +59,9 @@ async def test_a_fight_over_the_kernel_is_an_alarm_until_it_is_over(cluster):
     )
     log.report_flapping(objects)
     assert " and 2 more; stop that program" in cluster.alarms["kernel-fight"]
-    assert log.fights == len(objects)
+    assert log.flapping_objects == len(objects)
     log.report_flapping(set())
-    assert (cluster.alarms, log.fights) == ({}, 0)
+    assert (cluster.alarms, log.flapping_objects) == ({}, 0)
     assert [event["kind"] for event in events(cluster)] == ["kernel-fight", "kernel-fight-over"]
 
 
@@ -136,7 +136,7 @@ def test_no_rest_is_counted_where_all_are_named(host):
 def test_accepts_in_another_firewall_are_told_as_they_come_and_go(host):
     chain = Chain("ip", "filter", "FORWARD")
     for added in (True, False):
-        EventLog(host).passed_through(chain, added)
+        EventLog(host).accept_rules_changed(chain, added)
     assert events(host) == [
         {"kind": kind, "chain": "ip filter FORWARD"} for kind in ("forward-opened", "forward-left")
     ]
@@ -183,7 +183,7 @@ def test_a_record_that_changes_is_one_event_at_most(host, kinds, before, writer,
 
 @pytest.mark.parametrize(
     ("space", "size", "what"),
-    [(NET, 1, "10.1.0.8"), (NET, 8, "10.1.0.8 to 10.1.0.15"), (singles_of(NET), 8, "8 addresses")],
+    [(NET, 1, "10.1.0.8"), (NET, 8, "10.1.0.8 to 10.1.0.15"), (pseudo_network_id(NET), 8, "8 addresses")],
 )
 def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     host.networks[b"r" * 16] = msgspec.structs.replace(BLUE, name="red")
@@ -191,7 +191,7 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     twice = SimpleNamespace(grants=(b"1", b"2"), holders=(host.me, OTHER), donor=PEER, start=8, size=size)
     host.grants = SimpleNamespace(quarantined=lambda _: [twice])
     for _ in range(2):
-        EventLog(host).contradictions(space)
+        EventLog(host).report_double_grants(space)
     (text,) = host.alarms.values()
     assert text.startswith(f"{what} of network blue: host p gave it to both host1 and 6f6f6f6f, ")
     assert events(host) == [
@@ -199,11 +199,11 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     ]
 
 
-@pytest.mark.parametrize("space", [NET, singles_of(NET)])
+@pytest.mark.parametrize("space", [NET, pseudo_network_id(NET)])
 def test_the_alarm_about_space_that_was_given_twice_ends_with_its_network(host, space):
     twice = SimpleNamespace(grants=(b"1", b"2"), holders=(ME, OTHER), donor=PEER, start=8, size=1)
     host.grants = SimpleNamespace(quarantined=lambda id_: [twice] * (id_ == space))
-    EventLog(host).contradictions(space)
+    EventLog(host).report_double_grants(space)
     assert host.alarms
     tombstone = Item(Kind.NETWORK, NET, Version(0, 1, PEER), Removed("blue"), dead=True)
     host.store = SimpleNamespace(all=lambda _: [tombstone])
@@ -216,7 +216,7 @@ def test_each_further_pair_of_grants_that_contradict_each_other_is_told(host):
     host.grants = SimpleNamespace(quarantined=lambda _: found)
     for grants in ((b"1", b"2"), (b"1", b"3"), (b"2", b"3")):
         found.append(SimpleNamespace(grants=grants, holders=(ME, OTHER), donor=PEER, start=8, size=1))
-        EventLog(host).contradictions(NET)
+        EventLog(host).report_double_grants(NET)
     assert [event["network"] for event in events(host)] == [NET.hex()] * 3
 
 

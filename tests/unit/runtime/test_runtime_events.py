@@ -14,7 +14,7 @@ async def test_the_last_events_are_kept_in_order_with_time_and_kind():
     events = bus()
     for number in range(EVENTS_KEPT + 10):
         events.publish("tick", number=number)
-    kept = events.kept()
+    kept = events.recent()
     assert len(kept) == EVENTS_KEPT
     assert kept[0] == {"time": 1234.5, "kind": "tick", "number": 10}
     assert kept[-1]["number"] == EVENTS_KEPT + 9

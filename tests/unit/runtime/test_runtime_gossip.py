@@ -166,7 +166,7 @@ class Hears(Waits):
         self.heard += datagrams
         self.came.set()
 
-    def underlay(self, mtu, now):
+    def set_underlay_mtu(self, mtu, now):
         self.underlays.append(mtu)
 
 

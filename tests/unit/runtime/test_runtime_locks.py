@@ -26,13 +26,13 @@ def test_space_of_a_network_is_fetched_ahead_by_one_at_a_time():
 @pytest.mark.parametrize(
     ("name", "one", "other", "at_rest"),
     [
-        ("place", [1], [2], True),
-        ("call", ["a"], ["b"], True),
-        ("plugging", [BLUE], [RED], False),
-        ("asking", [BLUE], [RED], False),
-        ("hosting", [BLUE], [RED], False),
-        ("splitting", [BLUE, 1], [BLUE, 2], True),
-        ("splitting", [BLUE, 1], [RED, 1], True),
+        ("interface_lock", [1], [2], True),
+        ("runtime_call_lock", ["a"], ["b"], True),
+        ("endpoint_lock", [BLUE], [RED], False),
+        ("block_request_lock", [BLUE], [RED], False),
+        ("host_access_lock", [BLUE], [RED], False),
+        ("split_lock", [BLUE, 1], [BLUE, 2], True),
+        ("split_lock", [BLUE, 1], [RED, 1], True),
     ],
 )
 async def test_callers_about_one_thing_take_turns_and_others_do_not_wait(
@@ -45,24 +45,24 @@ async def test_callers_about_one_thing_take_turns_and_others_do_not_wait(
         with trio.move_on_after(patience):
             async with getattr(locks, name)(*about):
                 entered.append((begin, trio.current_time()))
-                assert locks.at_rest == at_rest
+                assert locks.is_idle == at_rest
                 await trio.sleep(10)
 
     async with trio.open_nursery() as nursery:
         for caller in ((one, 0), (one, 1, 1), (one, 3), (other, 4), (one, 15)):
             nursery.start_soon(hold, *caller)
-    assert (entered, locks.at_rest) == ([(0, 0), (4, 4), (3, 10), (15, 20)], True)
+    assert (entered, locks.is_idle) == ([(0, 0), (4, 4), (3, 10), (15, 20)], True)
 
 
 async def test_free_locks_are_taken_without_a_turn_of_the_loop_and_each_kind_is_its_own():
     locks = Locks()
     with trio.testing.assert_no_checkpoints():
         async with (
-            locks.call(BLUE),
-            locks.place(BLUE),
-            locks.plugging(BLUE),
-            locks.asking(BLUE),
-            locks.hosting(BLUE),
+            locks.runtime_call_lock(BLUE),
+            locks.interface_lock(BLUE),
+            locks.endpoint_lock(BLUE),
+            locks.block_request_lock(BLUE),
+            locks.host_access_lock(BLUE),
         ):
             pass
 
@@ -71,14 +71,14 @@ async def test_a_waiter_may_give_up_just_as_the_lock_is_released():
     locks = Locks()
 
     async def wait():
-        async with locks.asking(BLUE):
+        async with locks.block_request_lock(BLUE):
             pass
 
-    async with trio.open_nursery() as nursery, locks.asking(BLUE):
+    async with trio.open_nursery() as nursery, locks.block_request_lock(BLUE):
         nursery.start_soon(wait)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert locks.at_rest
+    assert locks.is_idle
 
 
 def test_a_network_is_either_attached_to_or_removed():
@@ -94,8 +94,8 @@ def test_a_network_is_either_attached_to_or_removed():
             raise OSError
         with pytest.raises(InUse) as caught, locks.closing(BLUE, "blue"):
             pass
-        assert (caught.value.holders, locks.at_rest) == ((b"1",), False)
-    assert locks.at_rest
+        assert (caught.value.holders, locks.is_idle) == ((b"1",), False)
+    assert locks.is_idle
 
 
 async def test_an_endpoint_that_is_being_made_can_be_waited_for(nursery, autojump_clock):

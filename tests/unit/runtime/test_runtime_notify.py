@@ -5,7 +5,7 @@ import socket
 import pytest
 import trio
 
-from meshd.runtime.notify import notify, notify_surely
+from meshd.runtime.notify import notify, notify_reliably
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_a_manager_that_is_gone_or_never_was_is_nobody_to_tell(tmp_path, monkeyp
 
 async def test_a_manager_that_does_not_read_delays_ready_and_nothing_else(manager, autojump_clock, nursery):
     waiting = fill()
-    nursery.start_soon(notify_surely, "READY=1")
+    nursery.start_soon(notify_reliably, "READY=1")
     await trio.sleep(60)
     for _ in range(waiting):
         assert manager.recv(100) == b"STATUS=x"

@@ -28,8 +28,8 @@ from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, id_of, ip4
 from tests.support.reconciling import FOREIGN_CHANGE, ROW, Coming, Rig, lose
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
-ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, told=EntryEvent(gone=True))
-ROW_ALTERED = KernelEvent("neighbour", 7, "mo11111111", row=ROW, told=EntryEvent())
+ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, entry=EntryEvent(gone=True))
+ROW_ALTERED = KernelEvent("neighbour", 7, "mo11111111", row=ROW, entry=EntryEvent())
 REAL_RUN = Worker.run
 
 
@@ -122,7 +122,7 @@ def alter(rig, key, says):
         rig.kernel.state.neigh[key] = says
     else:
         rig.kernel.state.fdb[key] = says
-    rig.event(KernelEvent("neighbour", 7, key.dev, row=key, told=EntryEvent(says, bridge="mo11111111")))
+    rig.event(KernelEvent("neighbour", 7, key.dev, row=key, entry=EntryEvent(says, bridge="mo11111111")))
 
 
 async def test_the_row_that_an_event_names_is_put_back_at_once_without_reading_all_others(
@@ -165,14 +165,14 @@ async def test_a_row_with_our_mark_that_nobody_wanted_is_compared_away(rig, auto
 async def test_rows_that_are_as_they_should_be_or_without_our_mark_are_nothing(rig, autojump_clock):
     alter(rig, ROW, rig.kernel.state.neigh[ROW])
     foreign = NeighKey("mo11111111", ip4("10.1.0.99"))
-    rig.event(KernelEvent("neighbour", 7, "mo11111111", row=foreign, told=EntryEvent()))
+    rig.event(KernelEvent("neighbour", 7, "mo11111111", row=foreign, entry=EntryEvent()))
     await trio.sleep(RECONCILE_S / 2)
     assert (rig.kernel.dumps, rig.repairs) == (1, [])
 
 
 async def test_a_deleted_row_that_nobody_wanted_is_nothing(rig, autojump_clock):
     row, told = NeighKey("mo11111111", ip4("10.1.0.99")), EntryEvent(gone=True)
-    rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, told=told))
+    rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, entry=told))
     await trio.sleep(RECONCILE_S / 2)
     assert (rig.kernel.dumps, rig.repairs) == (1, [])
 
@@ -183,7 +183,7 @@ async def test_multicast_neighbours_that_the_kernel_drops_are_nothing_however_ma
     monkeypatch.setattr("meshd.runtime.reconcile.listener.ENTRY_REPAIRS_MAX", 1)
     for number in range(9):
         row = NeighKey("mo11111111", bytes.fromhex("ff02") + number.to_bytes(14, "big"))
-        rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, told=EntryEvent(gone=True)))
+        rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, entry=EntryEvent(gone=True)))
     await trio.sleep(RECONCILE_S / 2)
     assert rig.kernel.dumps == 1
 
@@ -297,7 +297,7 @@ async def test_rows_that_go_with_their_device_again_and_again_are_no_fight(rig, 
     (row,) = (key for key in rig.kernel.state.fdb if key.dev == link)
     for _ in range(FIGHT_REPAIRS_PER_MIN):
         del rig.kernel.state.links[link], rig.kernel.state.fdb[row]
-        rig.event(KernelEvent("fdb", 8, link, gone=True, row=row, told=EntryEvent(gone=True)))
+        rig.event(KernelEvent("fdb", 8, link, gone=True, row=row, entry=EntryEvent(gone=True)))
         await trio.sleep(1)
         rig.kernel.plug(link)
         rig.reconciler.changed(BLUE, id_of("web"))
@@ -336,7 +336,7 @@ async def test_a_local_detach_is_deleted_at_once(rig, autojump_clock):
 
 async def test_a_link_being_made_is_not_taken_for_a_leftover(rig, autojump_clock):
     name = names.veth(id_of("new"))
-    with rig.reconciler.making(name):
+    with rig.reconciler.protecting(name):
         await rig.reconciler.in_kernel_thread(rig.kernel.plug, name)
         rig.event()
         await trio.sleep(1)
@@ -346,7 +346,7 @@ async def test_a_link_being_made_is_not_taken_for_a_leftover(rig, autojump_clock
         rig.reconciler.changed(BLUE, id_)
     await rig.reconciler.settled()
     assert rig.right()
-    with rig.reconciler.making("mhdeadbeef"):
+    with rig.reconciler.protecting("mhdeadbeef"):
         rig.kernel.plug("mhdeadbeef")
     rig.event()
     await trio.sleep(1)

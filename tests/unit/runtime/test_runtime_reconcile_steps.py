@@ -148,7 +148,7 @@ async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(r
         (KernelEvent("link", 2, "mo11111111"), [], [0.02]),
         (KernelEvent("link", 2, f"{names.CONTAINER_DEVICE}11111111"), [], []),
         (KernelEvent("neighbour", 2, "mo11111111", row=ROW), [], [0.02]),
-        (KernelEvent("neighbour", 2, "mo11111111", told=EntryEvent()), [], [0.02]),
+        (KernelEvent("neighbour", 2, "mo11111111", entry=EntryEvent()), [], [0.02]),
     ],
 )
 async def test_an_event_is_passed_on_or_compared_by_whose_device_it_is_about(
@@ -366,7 +366,7 @@ async def test_each_of_several_endpoints_that_come_gets_its_link_and_its_tunnel(
 
 
 async def test_all_links_that_are_being_made_are_left_alone(rig, autojump_clock):
-    with rig.reconciler.making("mh00000001"), rig.reconciler.making("mh00000002"):
+    with rig.reconciler.protecting("mh00000001"), rig.reconciler.protecting("mh00000002"):
         for last in "123":
             rig.kernel.plug(f"mh0000000{last}")
         await trio.sleep(31)

@@ -88,4 +88,4 @@ async def test_each_question_has_its_own_answer_and_nothing_is_kept_of_it():
             nursery.start_soon(ask, question)
     assert sorted(answers) == [*"AAAABBBB"]
     assert len(begun) <= 4
-    assert not shared._asked
+    assert not shared._flights

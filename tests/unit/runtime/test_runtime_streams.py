@@ -131,7 +131,7 @@ async def test_streams_under_way_are_cut_on_demand_at_both_ends(nursery):
     for dropped in (asking, answering):
         with pytest.raises(WireError, match="ended without an end"):
             await until_cut(dropped)
-    assert not asking._under_way
+    assert not asking._open_scopes
     asking.drop()
     async with asking._open(A, address) as conversation:
         assert conversation.peer == A, "only what was under way"

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.plan import tunnel
-from meshd.plan.tunnel import ROUTES, SeenPeer
+from meshd.plan.tunnel import ROUTES, PeerState
 from meshd.runtime.tunnels import Tunnels
 from tests.support.tunnels import HOSTS, MARK, ME, PEER, THIRD, WANT, FakeWireguard, facts
 from tests.unit.steps import raising
@@ -102,7 +102,7 @@ def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunn
     monkeypatch.setattr("meshd.runtime.tunnels.time", SimpleNamespace(monotonic=lambda: now))
     tunnels.ensure(calling, deletions=False)
     ((key, peer),) = calling.peers.items()
-    kernel.seen.peers[key] = SeenPeer(peer.address, peer.endpoint, peer.port, peer.keepalive, float("inf"))
+    kernel.seen.peers[key] = PeerState(peer.address, peer.endpoint, peer.port, peer.keepalive, float("inf"))
     for unanswered in (set(), {key}):
         now += tunnel.SILENT_S
         tunnels.ensure(calling, deletions=False, look=True)

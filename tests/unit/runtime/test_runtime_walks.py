@@ -9,7 +9,7 @@ import trio
 
 from meshd.api.status import status as status_of
 from meshd.endpoints import hostaccess, limits, publish, views
-from meshd.endpoints.adopt import lost
+from meshd.endpoints.adopt import without_attachment
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.endpoints.views import LISTED_AT_ONCE
@@ -74,7 +74,7 @@ class CountedClaims(Counting, Claims):
 
 
 async def housekeeping(host, network):
-    lost(host)
+    without_attachment(host)
     await finish_removals(host, host.writer, host.node)
     await hostaccess.keep_all(host.features.endpoints.ctx)
     limits.neighbours_needed(host)

@@ -17,7 +17,7 @@ from meshd.kernel.firewall.nfttool import NFT_TIMEOUT_S
 from meshd.kernel.netlink.netlink import NETLINK_REPLY_S
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
-from meshd.runtime.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Loop, Watchdog, period_of
+from meshd.runtime.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Heartbeat, Watchdog, period_of
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts
 from tests.support.kernel import NoTunnels
@@ -46,7 +46,7 @@ async def test_one_loop_that_stalls_stops_the_feeding_until_it_goes_round_again(
     async def loop(name):
         while True:
             if name in going:
-                watchdog.loop(name).goes_round()
+                watchdog.loop(name).beat()
             await trio.sleep(watchdog.loop(name).every_s)
 
     for name in WATCHDOG_PATIENCE:
@@ -80,7 +80,7 @@ async def test_where_nobody_watches_nothing_is_fed_and_no_loop_is_woken(autojump
     with trio.fail_after(1):
         await Watchdog().run(fed)
     assert fed.times == []
-    assert Watchdog().loop("gossip").every_s == Loop().every_s == float("inf")
+    assert Watchdog().loop("gossip").every_s == Heartbeat().every_s == float("inf")
 
 
 def test_the_period_is_the_managers_for_this_process():
@@ -129,7 +129,7 @@ async def rounds(loop, times, clock):
 
 
 async def test_the_gossip_loop_goes_round_with_nothing_to_do(mock_clock, nursery):
-    loop = Loop(every_s=5.0)
+    loop = Heartbeat(every_s=5.0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         nursery.start_soon(Gossip(IdleNode(), sock, print, loop).run)
         assert await rounds(loop, 3, mock_clock) == 3
@@ -137,7 +137,7 @@ async def test_the_gossip_loop_goes_round_with_nothing_to_do(mock_clock, nursery
 
 
 async def test_the_api_loop_goes_round_without_clients_and_ends_at_once(tmp_path, mock_clock, nursery):
-    loop = Loop(every_s=5.0)
+    loop = Heartbeat(every_s=5.0)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.bind(str(tmp_path / "s"))
         sock.listen()
@@ -149,7 +149,7 @@ async def test_the_api_loop_goes_round_without_clients_and_ends_at_once(tmp_path
 
 
 async def test_dockers_loop_goes_round_while_there_is_no_docker(tmp_path, mock_clock, nursery):
-    loop = Loop(every_s=5.0)
+    loop = Heartbeat(every_s=5.0)
     plugin = DockerServer(
         World().hosts[0].features.docker.ctx, str(tmp_path / "none" / "meshd.sock"), [], print, loop
     )
@@ -159,7 +159,7 @@ async def test_dockers_loop_goes_round_while_there_is_no_docker(tmp_path, mock_c
 
 
 async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(mock_clock, nursery):
-    loop, kernel = Loop(every_s=5.0), FakeKernel()
+    loop, kernel = Heartbeat(every_s=5.0), FakeKernel()
     returns, real = threading.Event(), kernel.dump
     _send, receive = trio.open_memory_channel(1)
     reconciler = Reconciler(
@@ -203,6 +203,6 @@ async def test_a_long_start_is_no_stall_and_a_stall_and_its_end_are_logged_once(
     nursery.start_soon(watchdog.run, fed)
     await trio.sleep(40)
     for name in names:
-        watchdog.loop(name).goes_round()
+        watchdog.loop(name).beat()
     await trio.sleep(15)
     assert (fed.times, logged) == ([100, 107.5, 115, 145, 152.5], [names, "watchdog notifications resumed"])

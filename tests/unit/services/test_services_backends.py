@@ -60,7 +60,7 @@ class Site:
         return [each.state for each in sorted(backends, key=lambda each: each.endpoint.name)]
 
     def events(self, prefix):
-        return [event["kind"] for event in self.one.events.kept() if event["kind"].startswith(prefix)]
+        return [event["kind"] for event in self.one.events.recent() if event["kind"].startswith(prefix)]
 
 
 @asynccontextmanager

@@ -59,7 +59,7 @@ class Shop:
 
     def events(self):
         kinds = ("alarm", "service-down", "service-up")
-        return [event["kind"] for event in self.host.events.kept() if event["kind"] in kinds]
+        return [event["kind"] for event in self.host.events.recent() if event["kind"] in kinds]
 
     async def flap(self, number, times):
         for behaviour in (REFUSES, "") * times:

@@ -346,11 +346,13 @@ async def test_prune_spares_a_declared_service_of_the_built_in_network(site):
 
 async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_hand(site):
     web = await site.up(site.one, PUBLIC)
-    saved = export(survey.present(site.three.features.policy.apply_ctx), {})
+    saved = export(survey.current_networks(site.three.features.policy.apply_ctx), {})
     await site.recreate(web, "80")
     assert await site.prune(saved) == []
     await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(affinity=True))
-    assert "[network.front.service.web]" in export(survey.present(site.three.features.policy.apply_ctx), {})
+    assert "[network.front.service.web]" in export(
+        survey.current_networks(site.three.features.policy.apply_ctx), {}
+    )
 
 
 async def names_for(site, *projects):

@@ -32,7 +32,7 @@ class Site:
         for host in self.world.hosts:
             host.node.in_sync = lambda _now: True
         self.one.reconciler.learned = self.learned
-        self.one.kernel.redirected_tcp = lambda ips: [c for c in self.tracked if c.tracked.from_ in ips]
+        self.one.kernel.redirected_tcp = lambda ips: [c for c in self.tracked if c.tracked.reply_src in ips]
         self.one.kernel.forget_tcp = lambda ended: [self.tracked.remove(each) for each in ended]
 
     def send_frame(self, *_):
@@ -85,7 +85,7 @@ async def running(monkeypatch):
     async with trio.open_nursery() as nursery:
         for task in (
             plane.follow,
-            plane.do_chores,
+            plane.run_cleanup,
             site.one.features.services.liveness.run,
             site.two.features.services.link_watch.run,
         ):

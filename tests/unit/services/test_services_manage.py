@@ -159,7 +159,7 @@ async def test_asking_for_a_services_address_names_the_service(world, name):
     await network(one, "local", "bridge")
     made, item = await create(one, network=name), networks.resolve(one, name)
     with pytest.raises(Conflict, match="is the address of service web"):
-        await per_family.allot(
+        await per_family.allocate(
             Recipient(one.features.addresses.ctx, item, Layout.of(item), b"e" * 16), made.ips
         )
 
@@ -239,7 +239,7 @@ async def test_services_end_with_their_network(world):
     for name, port in (("blue", "81:80"), ("local", "82:80")):
         await create(one, network=name, published=(port,))
         await remove_network(one, name)
-    await manage.tidy_local(one.features.services.ctx)
+    await manage.clean_up_local(one.features.services.ctx)
     assert services(one) == services(two) == list(one.store.all(Kind.LOCAL_SERVICE)) == []
     assert [
         each.wanted() for host in (one, two) for each in host.features.services.data_plane.balancer.rulesets
@@ -254,7 +254,7 @@ async def test_a_bridge_networks_service_moves_if_an_earlier_version_assigned_it
     await manage.remove(one.features.services.ctx, "web")
     await attach(one, ask("local", ips=(text_ip(made.ips[0]),)))
     await one.writer.commit([record])
-    await manage.tidy_local(one.features.services.ctx)
+    await manage.clean_up_local(one.features.services.ctx)
     (moved,) = services(one)
     assert moved.ips != made.ips
     assert moved.ports == made.ports

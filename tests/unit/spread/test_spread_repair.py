@@ -29,10 +29,12 @@ def filled(content):
 @given(contents, contents, st.sampled_from([1, 4, 16, 128]))
 def test_after_one_repair_both_hold_the_newer_of_everything(left, right, count):
     a, b = filled(left), filled(right)
-    differing = [n for message in repair.bucket_messages(a, count) for n in repair.differing(b, message)]
+    differing = [
+        n for message in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, message)
+    ]
     for stamps in repair.stamp_messages(b, differing, count, 20):
         send, want = repair.compare(a, stamps)
-        back = repair.wanted(b, Want(keys=tuple(want)))
+        back = repair.requested_records(b, Want(keys=tuple(want)))
         for found in send:
             b.merge(found)
         for found in back:
@@ -44,7 +46,7 @@ def test_after_one_repair_both_hold_the_newer_of_everything(left, right, count):
 @given(contents)
 def test_equal_stores_have_no_differing_bucket(content):
     a, b = filled(content), filled(content)
-    assert not [n for m in repair.bucket_messages(a, a.digests.count) for n in repair.differing(b, m)]
+    assert not [n for m in repair.bucket_messages(a, a.digests.count) for n in repair.differing_buckets(b, m)]
 
 
 @given(contents, contents)
@@ -53,7 +55,7 @@ def test_only_the_difference_travels(left, right):
     a, b = filled(both), filled(both)
     b.merge(item(7, 9))
     count = max(a.digests.count, b.digests.count)
-    differing = [n for m in repair.bucket_messages(a, count) for n in repair.differing(b, m)]
+    differing = [n for m in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, m)]
     assert len(differing) == 1
     (stamps,) = repair.stamp_messages(b, differing, count, 1000)
     send, want = repair.compare(a, stamps)
@@ -72,7 +74,7 @@ def test_a_difference_in_a_bucket_of_a_later_message_is_found_there():
     count = 4 * repair.HASHES_PER_MESSAGE
     a, b = filled({200: 1}), filled({200: 2})
     messages = repair.bucket_messages(a, count)
-    assert [repair.differing(b, message) for message in messages] == [
+    assert [repair.differing_buckets(b, message) for message in messages] == [
         [],
         [],
         [],
@@ -85,7 +87,7 @@ def test_a_message_naming_buckets_out_of_range_finds_nothing():
     (message,) = repair.bucket_messages(store, 1)
     import msgspec
 
-    assert repair.differing(store, msgspec.structs.replace(message, first=5)) == []
+    assert repair.differing_buckets(store, msgspec.structs.replace(message, first=5)) == []
 
 
 def test_a_bucket_too_full_for_a_datagram_is_found_out_before_it_is_listed():
@@ -93,17 +95,17 @@ def test_a_bucket_too_full_for_a_datagram_is_found_out_before_it_is_listed():
     looked_up = []
     lookup = store.lookup
     store.lookup = lambda key: looked_up.append(key) or lookup(key)
-    assert repair.few_stamps(store, [0], 1, most_buckets=8, limit=20) is None
-    assert repair.few_stamps(store, range(16), 256, most_buckets=8, limit=20) is None
+    assert repair.stamp_messages_if_few(store, [0], 1, most_buckets=8, limit=20) is None
+    assert repair.stamp_messages_if_few(store, range(16), 256, most_buckets=8, limit=20) is None
     assert looked_up == []
-    few = repair.few_stamps(store, [0, 1, 2], 256, most_buckets=8, limit=20)
+    few = repair.stamp_messages_if_few(store, [0, 1, 2], 256, most_buckets=8, limit=20)
     assert [stamp.id[0] for message in few for stamp in message.stamps] == [0, 1, 2]
 
 
 def test_equal_stores_differ_in_no_message_of_many():
     store = filled({1: 1, 200: 1})
     messages = repair.bucket_messages(store, 2048)
-    assert [(each.first, len(each.hashes), repair.differing(store, each)) for each in messages] == [
+    assert [(each.first, len(each.hashes), repair.differing_buckets(store, each)) for each in messages] == [
         (0, 8192, []),
         (1024, 8192, []),
     ]
@@ -126,14 +128,14 @@ def test_a_message_holds_whole_buckets_up_to_a_limit_of_stamps_and_of_buckets(si
 
 def test_what_just_fits_goes_by_datagram():
     store = filled({0: 1, 200: 1, 201: 1})
-    assert len(repair.few_stamps(store, [0, 1], 2, most_buckets=2, limit=2)) == 2
-    assert repair.few_stamps(store, [0, 1], 2, most_buckets=2, limit=1) is None
+    assert len(repair.stamp_messages_if_few(store, [0, 1], 2, most_buckets=2, limit=2)) == 2
+    assert repair.stamp_messages_if_few(store, [0, 1], 2, most_buckets=2, limit=1) is None
 
 
 def test_buckets_named_twice_or_out_of_range_and_unknown_keys_add_nothing():
     store = filled({1: 1})
     assert repair.compare(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == ([item(1, 1)], [])
-    assert repair.wanted(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]
+    assert repair.requested_records(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]
 
 
 @pytest.mark.parametrize("version", [Version(1, 1, b"a" * 16), Version(1, 0, b"t" * 16)])
@@ -150,4 +152,4 @@ def test_items_of_one_id_are_told_apart_by_their_kind_and_a_tombstone_is_asked_f
     knows.merge(ended := Item(Kind.NETWORK, item(1, 1).id, Version(0, 1, b"w"), Removed("blue"), dead=True))
     assert repair.compare(knows, *repair.stamp_messages(new, [0], 1, 20)) == ([ended], [])
     assert repair.compare(new, *repair.stamp_messages(knows, [0], 1, 20)) == ([], [ended.key])
-    assert repair.wanted(knows, Want((ended.key,))) == [ended]
+    assert repair.requested_records(knows, Want((ended.key,))) == [ended]

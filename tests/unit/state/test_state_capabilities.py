@@ -4,7 +4,7 @@ import pytest
 
 from meshd.errors import Conflict
 from meshd.model import Item, Kind, MemberFacts, Rank, Version
-from meshd.state.capabilities import lacking, require
+from meshd.state.capabilities import members_lacking, require
 from meshd.swim.members import Roster
 from meshd.wire.codec import decode_item, encode_item
 
@@ -21,7 +21,7 @@ def fail(roster, host):
 
 
 def names(roster, gone=()):
-    return [member.facts.name for member in lacking("services", roster.members.values(), gone)]
+    return [member.facts.name for member in members_lacking("services", roster.members.values(), gone)]
 
 
 def test_a_host_lacks_a_feature_again_after_a_rollback():

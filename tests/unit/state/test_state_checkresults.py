@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.model import Endpoint
-from meshd.state.checkresults import Result, only, result, with_results
+from meshd.state.checkresults import Result, keep_only, result, with_results
 
 BLANK = Endpoint(b"n" * 16, b"h" * 16, "web1", 0, (), bytes(6), "eth0")
 
@@ -18,8 +18,8 @@ def test_each_familys_result_is_read_back_and_earlier_versions_see_the_first(res
     assert (result(endpoint, "web", 4), result(endpoint, "web", 6)) == results
     assert ("web" in endpoint.passing) == (results[0] is Result.PASSING)
     assert ("web" in endpoint.failing) == (results[0] is Result.FAILING)
-    assert only({"db"}, endpoint) == only({"db"}, before) != BLANK
-    assert only((), endpoint) == BLANK
+    assert keep_only({"db"}, endpoint) == keep_only({"db"}, before) != BLANK
+    assert keep_only((), endpoint) == BLANK
 
 
 @pytest.mark.parametrize(("field", "expected"), [("passing", Result.PASSING), ("failing", Result.FAILING)])

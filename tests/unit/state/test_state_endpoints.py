@@ -33,7 +33,7 @@ def test_whatever_comes_moves_and_goes_the_index_says_what_a_walk_would(steps):
         there = {id_: e for id_, e in plain.items() if e.network == network}
         assert sorted(roster.on(network)) == sorted(there)
         assert roster.hosts_on(network) == {e.host for e in there.values()}
-        assert roster.users(network) == Counter(e.host for e in there.values())
+        assert roster.count_by_host(network) == Counter(e.host for e in there.values())
         for host in HOSTS:
             assert sorted(roster.at(network, host)) == sorted(i for i, e in there.items() if e.host == host)
     for host in HOSTS:

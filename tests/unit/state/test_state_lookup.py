@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from meshd.errors import Conflict, NotFound
 from meshd.model import Item, Kind, Network, Removed, Subnet, Version
 from meshd.state import lookup
-from meshd.state.lookup import NetworkIndex, hosts_meant
+from meshd.state.lookup import NetworkIndex, matching_hosts
 
 
 def net(hex_id, name, kind=Kind.NETWORK):
@@ -33,7 +33,7 @@ def indexed(items):
 
 def display_names(items):
     index = indexed(items)
-    return {id_: index.shown(id_) for id_ in index}
+    return {id_: index.display_name(id_) for id_ in index}
 
 
 def resolve(text, items):
@@ -105,12 +105,14 @@ def test_a_beginning_that_fits_several_names_them():
 def test_a_host_is_meant_by_its_name_its_id_or_the_beginning_of_that():
     one, two, three = (bytes.fromhex(text.ljust(32, "0")) for text in ("abcd1234", "abcd99", "0123"))
     names = {one: "host1", two: "twin", three: "twin"}
-    assert hosts_meant("host1", names) == {one}
-    assert hosts_meant(one.hex(), names) == hosts_meant("ABCD1234", names) == {one}
-    assert hosts_meant("twin", names) == {two, three}
-    assert hosts_meant("abcd", names) == {one, two}
-    assert hosts_meant("abc", names) == hosts_meant("", names) == hosts_meant("nobody", names) == set()
-    assert hosts_meant("abcd", {**names, three: "abcd"}) == {three}, (
+    assert matching_hosts("host1", names) == {one}
+    assert matching_hosts(one.hex(), names) == matching_hosts("ABCD1234", names) == {one}
+    assert matching_hosts("twin", names) == {two, three}
+    assert matching_hosts("abcd", names) == {one, two}
+    assert (
+        matching_hosts("abc", names) == matching_hosts("", names) == matching_hosts("nobody", names) == set()
+    )
+    assert matching_hosts("abcd", {**names, three: "abcd"}) == {three}, (
         "a name goes before the beginning of an id"
     )
 
@@ -128,11 +130,11 @@ def test_a_catalog_finds_and_calls_networks_as_a_new_one_would(steps):
             items[id_] = net(id_.hex(), name)
             catalog[id_] = items[id_].body
     shown = display_names(items.values())
-    assert {id_: catalog.shown(id_) for id_ in catalog} == shown
+    assert {id_: catalog.display_name(id_) for id_ in catalog} == shown
     assert {name: catalog.named(name) for name in shown.values() if "~" not in name} == {
         name: id_ for id_, name in shown.items() if "~" not in name
     }
-    assert (catalog.named("green"), catalog.shown(b"?" * 16)) == (None, None)
+    assert (catalog.named("green"), catalog.display_name(b"?" * 16)) == (None, None)
     for id_ in [*catalog]:
         del catalog[id_]
     assert not catalog._index
@@ -141,7 +143,7 @@ def test_a_catalog_finds_and_calls_networks_as_a_new_one_would(steps):
 
 def test_a_host_that_is_called_by_anothers_id_does_not_hide_it():
     one, other = b"1" * 16, b"2" * 16
-    assert hosts_meant(one.hex(), {one: "host1", other: one.hex()}) == {one, other}
+    assert matching_hosts(one.hex(), {one: "host1", other: one.hex()}) == {one, other}
 
 
 def test_ids_that_begin_alike_are_shown_up_to_where_they_differ():

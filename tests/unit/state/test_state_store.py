@@ -153,7 +153,7 @@ def test_the_next_write_is_above_all_that_was_heard_in_whatever_order():
 def test_a_void_item_that_arrives_late_is_not_resurrected():
     s = store()
     s.merge(host(floor=5, counter=1))
-    assert s.void(endpoint(4))
+    assert s.is_void(endpoint(4))
     assert s.merge(endpoint(4)) == []
     assert s.merge(endpoint(6)) != []
 
@@ -225,7 +225,7 @@ def test_the_floor_is_raised_only_after_what_lives_was_written_above_it():
     s.merge(endpoint(500, seq=500))  # attached meanwhile, and an older one is on its way to the disk
     (raised,) = s.collect(ME)
     assert raised.kind == Kind.HOST
-    assert not any(s.void(item) for item in s.live(Kind.ENDPOINT))
+    assert not any(s.is_void(item) for item in s.live(Kind.ENDPOINT))
     assert raised.body.floor < min(item.seq for item in s.live(Kind.ENDPOINT))
     s.merge(raised)
     assert {item.id[-2:] for item in s.all(Kind.ENDPOINT)} == {b"\x00\x01", b"\x01\xf4"}
@@ -302,7 +302,7 @@ def test_which_local_endpoints_have_ended_is_known_without_a_walk(steps):
             item = endpoint(number, counter=counter, dead=what == "dead")
             s.merge(msgspec.structs.replace(item, kind=Kind.LOCAL_ENDPOINT))
         dead = {item.id for item in s.all(Kind.LOCAL_ENDPOINT) if item.dead}
-        assert s.ended_locals() == dead
+        assert s.local_tombstones() == dead
 
 
 def test_a_bridge_network_is_local_too():
@@ -317,7 +317,7 @@ def test_an_ended_local_endpoint_is_remembered_when_its_attachment_is_dropped():
     ended = msgspec.structs.replace(endpoint(1, dead=True), kind=Kind.LOCAL_ENDPOINT)
     s.merge(ended)
     s.drop(Key(Kind.ATTACHMENT, ended.id))
-    assert s.ended_locals() == {ended.id}
+    assert s.local_tombstones() == {ended.id}
 
 
 def written(letters, *more):

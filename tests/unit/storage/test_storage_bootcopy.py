@@ -160,7 +160,7 @@ def test_a_keyring_that_the_copy_cannot_take_leaves_no_old_one_there(host):
     copy = BootCopy(host.run, ME)
     assert copy.read("keyring") == b"old"
     (copy.folder / "keyring.tmp").mkdir()
-    copy.keep_ring("new")
+    copy.save_keyring("new")
     assert copy.read("keyring") == b""
 
 
@@ -299,10 +299,10 @@ def test_a_copy_that_cannot_be_written_is_warned_of_once_and_stops_nothing(host,
 def test_a_copy_that_cannot_be_compared_is_neither_of_the_disk_nor_nearly_equal(host):
     host.daemon([attached(1)])
     copy = BootCopy(host.run, ME)
-    assert (copy.is_of(host.disk), copy.nearly_equals(host.disk)) == (True, True)
+    assert (copy.is_copy_of(host.disk), copy.nearly_equals(host.disk)) == (True, True)
     (host.disk / "journal").unlink()
     (host.disk / "journal").mkdir()
-    assert (copy.is_of(host.disk), copy.nearly_equals(host.disk)) == (False, False)
+    assert (copy.is_copy_of(host.disk), copy.nearly_equals(host.disk)) == (False, False)
 
 
 def test_two_wrong_bytes_on_the_disk_are_not_nearly_the_copy(host):
@@ -320,4 +320,4 @@ def test_a_file_that_has_left_the_disk_leaves_the_copy(host):
 
 
 def test_an_empty_copy_is_of_no_disk(host):
-    assert not BootCopy(host.run, ME).is_of(host.disk)
+    assert not BootCopy(host.run, ME).is_copy_of(host.disk)

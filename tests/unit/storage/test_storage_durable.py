@@ -58,7 +58,7 @@ def test_a_file_is_synced_before_it_gets_its_name_and_the_name_before_anything_b
             lambda: journal.compact([]),
             "snapshot.tmp journal.tmp ->snapshot.prev ->snapshot disk ->journal.prev ->journal disk",
         ),
-        (journal.keep_reserve, "reserve"),
+        (journal.reserve_space, "reserve"),
         (lambda: files.write(disk / "keyring", "key"), "keyring.tmp ->keyring disk"),
     ):
         steps.clear()
@@ -131,7 +131,7 @@ def test_all_files_are_the_owners_alone_and_only_the_journal_and_its_copy_stay_o
     identity.load(disk, bytes(32), os.urandom, "machine")
     journal = Journal(disk, copy)
     journal.load()
-    journal.keep_reserve()
+    journal.reserve_space()
     journal.compact([])
     assert {path.stat().st_mode & 0o777 for path in disk.iterdir()} == {0o600}
     assert {path.stat().st_mode & 0o777 for path in (disk, copy.folder)} == {0o700}

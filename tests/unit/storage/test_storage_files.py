@@ -46,7 +46,7 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
     ],
 )
 def test_what_an_operator_can_mend_has_a_hint(tmp_path, number, remedy):
-    with pytest.raises(StateError) as caught, files.refusals(tmp_path / "journal"):
+    with pytest.raises(StateError) as caught, files.as_state_errors(tmp_path / "journal"):
         raise OSError(number, "words")
     assert caught.value.what == f"{tmp_path / 'journal'}: cannot be used: words; nothing was started"
     assert remedy in caught.value.hint
@@ -64,7 +64,7 @@ def test_a_file_in_the_place_of_state_dir_is_named(tmp_path, state_dir):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_an_operators_file_may_come_from_windows(tmp_path, encoding):
     (tmp_path / "f").write_bytes(KEY.replace("\n", "\r\n").encode(encoding))
-    assert files.read_operators(tmp_path / "f") == KEY
+    assert files.read_config_text(tmp_path / "f") == KEY
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_an_operators_file_that_cannot_be_read_is_a_mistake_of_the_configuration
 ):
     make(tmp_path / "f")
     with pytest.raises(ConfigError) as caught:
-        files.read_operators(tmp_path / "f")
+        files.read_config_text(tmp_path / "f")
     assert caught.value.what == f"{tmp_path / 'f'}: {what}"
     assert remedy in caught.value.hint
     assert bool(remedy) == bool(caught.value.hint)
@@ -102,7 +102,7 @@ def test_an_operators_file_that_cannot_be_read_is_a_mistake_of_the_configuration
 
 def test_an_operators_file_may_have_256_kib(tmp_path):
     (tmp_path / "f").write_text("#" * 262_144)
-    assert len(files.read_operators(tmp_path / "f")) == 262_144
+    assert len(files.read_config_text(tmp_path / "f")) == 262_144
 
 
 # --- the keyring: seeded once, live from then on -------------------------------------------------------------

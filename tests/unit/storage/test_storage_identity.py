@@ -74,7 +74,7 @@ def test_two_daemons_on_one_state_dir_are_one_too_many(tmp_path):
 def test_an_identity_that_was_disowned_is_set_aside_at_the_next_start(tmp_path):
     first = identity.load(tmp_path, SECRET, os.urandom, "machine-1")
     (tmp_path / "journal").write_bytes(b"what the original owns")
-    identity.disown(tmp_path)
+    identity.mark_as_cloned(tmp_path)
     second = identity.load(tmp_path, b"n" * 32, os.urandom, "machine-1")
     assert second.cloned
     assert second.new
@@ -107,7 +107,7 @@ def test_an_identity_that_an_earlier_version_bound_to_this_machine_is_still_its_
 
 
 def test_without_an_identity_there_is_nothing_to_disown(tmp_path):
-    identity.disown(tmp_path)
+    identity.mark_as_cloned(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -300,7 +300,7 @@ async def test_a_disk_that_refuses_for_long_keeps_one_note_a_key_and_takes_it_on
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run, list)
         for number in range(10):
-            writer.note(Item(Kind.MEMBER, b"h" * 16, Version(number, 0, FACTS.session), FACTS))
+            writer.write_later(Item(Kind.MEMBER, b"h" * 16, Version(number, 0, FACTS.session), FACTS))
             await writer.flush()
         monkeypatch.undo()
         await writer.flush()
@@ -315,7 +315,7 @@ async def test_a_note_that_came_while_the_disk_refused_an_older_one_is_what_is_w
     writer = DiskWriter(journal)
 
     def note(number):
-        writer.note(Item(Kind.MEMBER, b"h" * 16, Version(number, 0, FACTS.session), FACTS))
+        writer.write_later(Item(Kind.MEMBER, b"h" * 16, Version(number, 0, FACTS.session), FACTS))
 
     def refuse(entries):
         note(2)
@@ -346,7 +346,7 @@ async def test_commits_wait_for_the_disk_and_notes_ride_along(tmp_path):
     writer = DiskWriter(journal)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run, list)
-        writer.note(item(7))
+        writer.write_later(item(7))
         async with trio.open_nursery() as commits:
             for number in (1, 2, 3):
                 commits.start_soon(writer.commit, [item(number)])
@@ -531,7 +531,7 @@ async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_a
     journal = Journal(tmp_path)
     journal.load()
     writer = DiskWriter(journal)
-    writer.keep_reserve()
+    writer.reserve_space()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run, list)
         done = await until_full(writer, item)
@@ -542,7 +542,7 @@ async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_a
             done += [released(number), Key(Kind.ATTACHMENT, b"e" * 16)]
             with pytest.raises(Unavailable):
                 await writer.commit([item(number)])
-        writer.note(item(300))
+        writer.write_later(item(300))
         writer.recheck()
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert loaded(tmp_path)[0] == done
@@ -559,10 +559,10 @@ async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_a
     journal.close()
     small_disk["bytes"] = 0
     started = DiskWriter(journal)
-    started.keep_reserve()
+    started.reserve_space()
     assert started.trouble == "", "it is there from before"
-    journal.spend_reserve()
-    started.keep_reserve()
+    journal.release_reserve()
+    started.reserve_space()
     assert started.trouble == "No space left on device"
 
 
@@ -571,7 +571,7 @@ def test_a_reserve_that_does_not_fit_takes_nothing_of_what_room_there_is(tmp_pat
     journal.load()
     small_disk["bytes"] = 900
     with pytest.raises(OSError, match="No space"):
-        journal.keep_reserve()
+        journal.reserve_space()
     journal.append([item(1)])
     journal.close()
     assert loaded(tmp_path)[0] == [item(1)]
@@ -582,7 +582,7 @@ async def test_releases_are_refused_too_where_the_disk_is_broken_or_the_reserve_
 ):
     journal = Journal(tmp_path)
     journal.load()
-    journal.keep_reserve()
+    journal.reserve_space()
     writer = DiskWriter(journal)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run, list)

@@ -140,7 +140,7 @@ async def test_a_key_that_comes_after_the_disk_has_failed_is_restored_too(host, 
         shutil.rmtree(host.state_dir)
         cluster.node.sealer = SimpleNamespace(keyring=FOREIGN)
         with pytest.raises(Unavailable):
-            await cluster.features.hosts.ring_file.keep(cluster)
+            await cluster.features.hosts.ring_file.save(cluster)
     host.state_dir.mkdir()
     assert (host.copy / "keyring").stat().st_mode & 0o777 == 0o600
     assert host.load().ring == FOREIGN

@@ -7,11 +7,11 @@ from meshd.swim.health import HEALTH_MAX, Health, failed_probe
 
 def test_the_score_stays_within_its_bounds():
     health = Health()
-    health.note(-1)
+    health.adjust(-1)
     assert (health.score, health.scale) == (0, 1)
-    health.note(HEALTH_MAX + 5)
+    health.adjust(HEALTH_MAX + 5)
     assert (health.score, health.scale) == (8, 9)
-    health.note(-1)
+    health.adjust(-1)
     assert health.score == HEALTH_MAX - 1
 
 

@@ -13,7 +13,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.messages import Suspect
 from meshd.model import Item, Kind, Rank, Version
 from meshd.swim.events import MemberAlive, MemberChanged, MemberFailed, MemberLeft, MemberSuspect, WildClaim
-from meshd.swim.members import Member, bearers, obeyed
+from meshd.swim.members import Member, hosts_by_name, is_valid_claim
 
 HOLDER, ACCUSED, OTHERS = 0, 1, (2, 3)
 
@@ -222,7 +222,7 @@ def test_known_members_from_disk_are_no_news():
     ],
 )
 def test_a_claim_that_cannot_be_right_is_not_obeyed_and_is_an_alarm(wild):
-    assert not obeyed(wild)
+    assert not is_valid_claim(wild)
     host = holder()
     host.swim.load(wild, host.now)
     host.observe(wild)
@@ -236,7 +236,7 @@ def test_a_suspicion_above_the_cap_is_not_obeyed_either():
     assert host.state(ACCUSED) == "alive"
     assert not host.items[1:]
     assert host.events == [WildClaim(host_id(ACCUSED), INCARNATION_MAX + 1)]
-    assert obeyed(claim(ACCUSED, INCARNATION_MAX))
+    assert is_valid_claim(claim(ACCUSED, INCARNATION_MAX))
 
 
 incarnations = st.integers(1, 5)
@@ -314,4 +314,4 @@ def test_a_name_means_the_living_host_before_the_failed_before_the_gone_and_none
     members = [Member(item.id, item.version, item.body) for item in items]
     gone = [member.id for member in members if member.state == "left"]
     for order in itertools.permutations(members):
-        assert bearers(order, gone) == {"web": None if meant is None else host_id(meant)}
+        assert hosts_by_name(order, gone) == {"web": None if meant is None else host_id(meant)}

@@ -8,7 +8,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.messages import Ack, Ping, Suspect, View
 from meshd.model import Address, Rank
 from meshd.swim.events import Cloned, SelfAccused, WildClaim
-from meshd.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S, Answer, OwnClaim
+from meshd.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S, ClaimResult, OwnClaim
 
 ME = 0
 
@@ -265,7 +265,7 @@ def test_who_left_says_so_and_is_silent_from_then_on():
 def test_nothing_that_peers_say_brings_back_a_host_that_left(judge):
     own = OwnClaim(host_id(ME), facts(ME), EPOCH)
     own.leave()
-    assert (judge(own, EPOCH + 1, 100.0), own.item) == (Answer.STALE, claim(ME, EPOCH, Rank.LEFT))
+    assert (judge(own, EPOCH + 1, 100.0), own.item) == (ClaimResult.STALE, claim(ME, EPOCH, Rank.LEFT))
 
 
 def test_the_list_of_members_follows_each_claim_of_the_host_itself():

@@ -60,7 +60,7 @@ def test_without_direct_or_indirect_ack_a_member_is_suspect_and_all_helpers_were
 
 def test_a_direct_ack_ends_the_probe_and_improves_health():
     host = prober()
-    host.swim.health.note(3)
+    host.swim.health.adjust(3)
     target, ping = host.probe()
     host.now += 0.05
     host.receive(target, Ack(ping.nonce, DIGEST, YOU))
@@ -113,7 +113,7 @@ def test_an_ack_of_an_earlier_round_does_not_count_for_the_present_one():
 
 def test_bad_health_lengthens_period_and_timeout():
     host = prober()
-    host.swim.health.note(2)
+    host.swim.health.adjust(2)
     host.probe()
     began = host.now
     while not host.sent(PingReq):

@@ -66,7 +66,7 @@ def test_three_helpers_and_a_stream_are_asked_once_after_300_ms_and_the_next_pro
 
 def test_an_answered_probe_counts_once_and_needs_neither_helpers_nor_a_wake_up():
     host = Driven(peers=(1, 2))
-    host.swim.health.note(3)
+    host.swim.health.adjust(3)
     target, ping = host.probe()
     for _ in range(2):
         host.receive(target, ack(ping))
@@ -176,7 +176,7 @@ def test_a_retry_is_answered_by_its_target_with_its_nonce_once_and_within_its_pe
 
 def test_news_of_members_does_not_move_the_next_probe():
     host = Driven(peers=(1,))
-    host.swim.health.note(2)
+    host.swim.health.adjust(2)
     host.probe()
     host.observe(claim(2))
     assert host.swim.next_probe == pytest.approx(host.now + 3)
@@ -235,7 +235,7 @@ def test_a_suspicion_lasts_by_its_accusers_the_living_hosts_and_this_hosts_healt
 ):
     host = Driven(peers=range(1, living + 1))
     host.observe(claim(9, EPOCH, Rank.LEFT))
-    host.swim.health.note(score)
+    host.swim.health.adjust(score)
     for accuser in accusers:
         host.receive(2, suspect(1, accuser))
     assert host.sends == [], "only an accuser tells the accused"
@@ -247,7 +247,7 @@ def test_a_suspicion_lasts_by_its_accusers_the_living_hosts_and_this_hosts_healt
 @pytest.mark.parametrize(("score", "seconds"), [(0, 2.0), (1, 4.0)])
 def test_its_own_suspicion_lasts_by_the_health_that_a_host_had_before_the_probe(score, seconds):
     host = Driven(peers=(1,))
-    host.swim.health.note(score)
+    host.swim.health.adjust(score)
     host.probe()
     host.probe()
     assert until_the_verdict(host) == seconds
@@ -310,7 +310,7 @@ def test_a_verdict_that_leaves_nobody_to_confirm_another_suspicion_brings_that_v
 INPUTS = {
     "observe": lambda swim, now: swim.observe(claim(1), now),
     "raise_incarnation": lambda swim, now: swim.raise_incarnation(1, now),
-    "heard": lambda swim, now: swim.heard(ONE, now),
+    "heard": lambda swim, now: swim.note_datagram(ONE, now),
     "receive": lambda swim, now: swim.receive(ONE, Nack(1), now),
     "stream_pong": lambda swim, now: swim.stream_pong(ONE, 1, now),
     "move": lambda swim, now: swim.move(Address("192.0.2.99", 1), now),

@@ -53,20 +53,20 @@ def test_an_unhealthy_host_gives_more_time():
 
 def test_the_first_verdict_follows_every_change():
     all_of_them = Suspicions()
-    assert all_of_them.first(2) == math.inf
+    assert all_of_them.next_expiry(2) == math.inf
     first, second = Suspicion(1, 0.0, 1), Suspicion(1, 1.0, 1)
     for suspicion in (first, second):
         suspicion.accuse(b"a", 2)
     all_of_them.start(b"x", first)
     all_of_them.start(b"y", second)
-    assert all_of_them.first(2) == SUSPICION_MAX_S
+    assert all_of_them.next_expiry(2) == SUSPICION_MAX_S
     second.accuse(b"b", 2)
     second.accuse(b"c", 2)
-    all_of_them.changed()
-    assert all_of_them.first(2) == 1.0 + SUSPICION_MIN_S
+    all_of_them.invalidate_deadline()
+    assert all_of_them.next_expiry(2) == 1.0 + SUSPICION_MIN_S
     assert all_of_them.due(1.0 + SUSPICION_MIN_S, 2) == [b"y"]
-    all_of_them.push_back(10.0)
-    assert all_of_them.first(2) == 11.0 + SUSPICION_MIN_S
+    all_of_them.extend(10.0)
+    assert all_of_them.next_expiry(2) == 11.0 + SUSPICION_MIN_S
     all_of_them.stop(b"y")
-    assert all_of_them.first(2) == 10.0 + SUSPICION_MAX_S
-    assert all_of_them.first(0) == 10.0 + SUSPICION_MIN_S, "fewer others: nobody to wait for"
+    assert all_of_them.next_expiry(2) == 10.0 + SUSPICION_MAX_S
+    assert all_of_them.next_expiry(0) == 10.0 + SUSPICION_MIN_S, "fewer others: nobody to wait for"

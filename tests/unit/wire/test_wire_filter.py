@@ -81,7 +81,7 @@ def attach(sock: socket.socket, packed: bytes) -> None:
 @pytest.mark.parametrize("family, address", [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
 def test_the_kernel_keeps_junk_out_of_the_socket(family, address):
     a, b = Host("a"), Host("b")
-    b.sealer.learn(a.id, a.session)
+    b.sealer.set_session(a.id, a.session)
     acquainted(a, b)
     rng = random.Random(1)
     good = [a.sealer.seal(b.id, bytes(n)) for n in (0, 1, 41, 1192)]

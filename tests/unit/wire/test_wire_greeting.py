@@ -50,7 +50,7 @@ def test_a_restarted_sender_is_read_again_after_one_round_trip():
     b.open(a.sealer.seal(b.id, PING))
     old_tag = a.sealer.tag
     a.restart()
-    a.sealer.learn(b.id, b.session)  # from its snapshot
+    a.sealer.set_session(b.id, b.session)  # from its snapshot
     error = refused(b, a.sealer.seal(b.id, PING))
     assert error.reason == "unknown-session"
     assert error.answer is not None
@@ -86,7 +86,7 @@ def test_greeting_by_a_key_that_is_not_primary_is_answered_under_that_key():
     assert greeted.host == b.id
     assert b.open(late.sealer.seal(b.id, PING)).host == late.id
     stranger = Host("stranger", Keyring((OLD_KEY,)))
-    stranger.sealer.learn(b.id, b.session)
+    stranger.sealer.set_session(b.id, b.session)
     answer = refused(b, stranger.sealer.seal(b.id, PING)).answer
     assert answer is not None
     assert stranger.open(answer) == Who(SOURCE)
@@ -114,7 +114,7 @@ def test_an_answer_is_believed_once_and_in_time_only():
 def test_an_answer_without_a_question_is_refused():
     a, b = Host("a"), Host("b")
     reply = b.open(a.sealer.hello(0.0)).reply
-    a.sealer._greeter._questions.clear()
+    a.sealer._hello_exchange._open_challenges.clear()
     assert refused(a, reply).reason == "not-asked"
     assert a.sealer.session_of(b.id) is None
 
@@ -122,7 +122,7 @@ def test_an_answer_without_a_question_is_refused():
 def test_an_answer_with_a_wrong_challenge_is_refused():
     a, b = Host("a"), Host("b")
     a.sealer.hello(0.0)
-    greeter = b.sealer._greeter
+    greeter = b.sealer._hello_exchange
     key, seal = b.ring.primary, greeter._seal
     from meshd.wire.hello import HelloAck, pack_ack
 
@@ -147,7 +147,7 @@ def test_an_answer_from_before_a_known_incarnation_is_refused():
     held_back = b.open(hello).reply
     b.restart()
     a.known[b.id] = b.incarnation
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     assert refused(a, held_back).reason == "stale"
     assert a.sealer.session_of(b.id) == b.session
 
@@ -155,9 +155,9 @@ def test_an_answer_from_before_a_known_incarnation_is_refused():
 def test_an_answer_in_a_retired_session_is_refused():
     a, b = Host("a"), Host("b")
     held_back = b.open(a.sealer.hello(0.0)).reply
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     b.restart()
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     assert refused(a, held_back).reason == "retired-session"
     assert a.sealer.session_of(b.id) == b.session
 
@@ -165,7 +165,7 @@ def test_an_answer_in_a_retired_session_is_refused():
 def test_a_replayed_hello_and_a_held_back_datagram_do_not_bring_a_dead_session_back():
     a, b = Host("a", incarnation=1000), Host("b")
     hello = a.sealer.hello(0.0)  # recorded on its way elsewhere: b never sees it
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     held_back = a.sealer.seal(b.id, PING)
     a.restart()
     b.known[a.id] = a.incarnation
@@ -179,7 +179,7 @@ def test_a_candidate_that_was_overtaken_is_retired():
     a, b = Host("a"), Host("b")
     hello = a.sealer.hello(0.0)
     b.open(hello)
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     held_back = a.sealer.seal(b.id, PING)
     a.restart()
     acquainted(a, b)
@@ -193,7 +193,7 @@ def test_a_replay_window_survives_the_proof_of_a_candidate():
     greet(a, b)
     datagram = a.sealer.seal(b.id, PING)
     b.open(datagram)
-    b.sealer.learn(a.id, a.session)
+    b.sealer.set_session(a.id, a.session)
     assert refused(b, datagram).reason == "replayed"
 
 
@@ -223,12 +223,12 @@ def test_who_greets_with_my_id_is_told_that_i_am_here_and_can_tell_that_from_any
 def test_a_who_for_a_datagram_that_is_not_mine_is_refused():
     a, b, c = Host("a"), Host("b"), Host("c")
     for host in (a, c):
-        host.sealer.learn(b.id, b.session)
+        host.sealer.set_session(b.id, b.session)
     answer = refused(b, a.sealer.seal(b.id, PING)).answer
     assert answer is not None
     assert refused(c, answer).reason == "not-for-me"
     c.sealer.seal(b.id, PING)
-    greeter = b.sealer._greeter
+    greeter = b.sealer._hello_exchange
     forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (1).to_bytes(8, "big"))
     assert refused(c, forged).reason == "not-asked"  # c has sealed nothing with counter 1
     forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, bytes(12))
@@ -237,7 +237,7 @@ def test_a_who_for_a_datagram_that_is_not_mine_is_refused():
 
 def test_a_replayed_who_causes_no_second_greeting():
     a, b = Host("a"), Host("b")
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     first = refused(b, a.sealer.seal(b.id, PING)).answer
     second = refused(b, a.sealer.seal(b.id, PING)).answer
     assert first is not None
@@ -253,7 +253,7 @@ def one_of_each() -> dict[str, tuple[Host, bytes]]:
     a, b, c = Host("a"), Host("b"), Host("c")
     hello = a.sealer.hello(0.0)
     ack = b.open(hello).reply
-    c.sealer.learn(b.id, b.session)
+    c.sealer.set_session(b.id, b.session)
     who = refused(b, c.sealer.seal(b.id, PING)).answer
     assert who is not None
     return {"hello": (Host("d"), hello), "ack": (a, ack), "who": (c, who)}
@@ -266,7 +266,9 @@ def test_every_bit_flip_of_a_greeting_is_refused_and_the_original_still_counts(w
         damaged = bytearray(datagram)
         damaged[bit // 8] ^= 1 << bit % 8
         refused(host, bytes(damaged), float(bit))
-    host.sealer._greeter._questions.update(dict.fromkeys(host.sealer._greeter._questions, 1e6))
+    host.sealer._hello_exchange._open_challenges.update(
+        dict.fromkeys(host.sealer._hello_exchange._open_challenges, 1e6)
+    )
     assert isinstance(host.open(datagram, 1e6), Greeting | Greeted | Who)
 
 
@@ -283,7 +285,7 @@ def test_a_sealed_greeting_with_too_small_a_body_is_refused(kind, size):
     a, b = Host("a"), Host("b")
     destination = bytes(4) if kind == Type.HELLO else a.sealer.tag
     binding = a.id + a.session if kind == Type.HELLO_ACK else b""
-    datagram = b.sealer._greeter._seal(kind, KEY, destination, bytes(size), binding)
+    datagram = b.sealer._hello_exchange._seal(kind, KEY, destination, bytes(size), binding)
     assert refused(a, datagram).reason == "malformed"
 
 
@@ -292,7 +294,7 @@ def test_bytes_that_a_newer_host_adds_to_a_greeting_are_ignored():
 
     a, b = Host("a"), Host("b")
     body = pack_hello(Hello(b.id, b.session, 7, bytes(16))) + b"something new"
-    greeting = a.open(b.sealer._greeter._seal(Type.HELLO, KEY, bytes(4), body))
+    greeting = a.open(b.sealer._hello_exchange._seal(Type.HELLO, KEY, bytes(4), body))
     assert (greeting.host, greeting.incarnation) == (b.id, 7)
 
 
@@ -308,7 +310,7 @@ def test_unknown_and_stream_types_are_refused():
 @pytest.mark.parametrize("size", [0, 11, 12, 60])
 def test_no_answer_is_longer_than_what_it_answers(size):
     a, b = Host("a"), Host("b")
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     datagram = a.sealer.seal(b.id, bytes(size))
     answer = refused(b, datagram).answer
     assert (answer is None) == (size < 12)
@@ -319,7 +321,7 @@ def test_no_answer_is_longer_than_what_it_answers(size):
 
 def test_whos_are_limited_in_rate_by_time_alone():
     a, b = Host("a"), Host("b")
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
 
     def answers(count: int, now: float) -> int:
         return sum(refused(b, a.sealer.seal(b.id, PING), now).answer is not None for _ in range(count))
@@ -349,7 +351,7 @@ def test_candidates_and_open_challenges_are_bounded_and_the_oldest_go_first():
     first, last = Host("first"), Host("last")
     greet(first, b)
     for n in range(CANDIDATE_SESSIONS - 1):
-        b.sealer._sessions.consider(b"%016d" % n, b"%016d" % n)
+        b.sealer._sessions.add_candidate(b"%016d" % n, b"%016d" % n)
     greet(first, b, 10.0)  # heard of again: no longer the oldest
     greet(last, b, 10.0)
     assert len(b.sealer._sessions._candidates) == len(b.sealer._sessions._by_source) == CANDIDATE_SESSIONS
@@ -364,7 +366,7 @@ def test_candidates_and_open_challenges_are_bounded_and_the_oldest_go_first():
 def test_greetings_have_the_documented_layout_and_each_a_nonce_of_its_own():
     a, b = Host("a", Keyring((KEY, OLD_KEY)), incarnation=5), Host("b", incarnation=9)
     b.known[a.id] = 4
-    a.sealer.learn(b.id, b.session)
+    a.sealer.set_session(b.id, b.session)
     unread, hello = a.sealer.seal(b.id, PING), a.sealer.hello(0.0)
     who, ack = refused(b, unread).answer, b.open(hello).reply
     challenge = open_greeting(KEY, hello)[40:56]
@@ -398,5 +400,5 @@ def test_an_expelled_host_gets_no_session_by_any_way_whichever_side_starts_anew(
     error = refused(b, a.sealer.hello(0.0))
     assert (error.reason, error.answer) == ("expelled", None)
     refused(b, a.open(b.sealer.hello(0.0)).reply)
-    assert not b.sealer.learn(a.id, a.session)
+    assert not b.sealer.set_session(a.id, a.session)
     assert (b.sealer.session_of(a.id), b.sealer.expelled) == (None, {a.id})

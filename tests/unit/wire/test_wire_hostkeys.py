@@ -21,10 +21,14 @@ def test_both_hosts_and_no_third_derive_the_same_key_for_one_direction():
 
 def test_a_signature_counts_for_one_cluster_host_and_number():
     operator = Ed25519PrivateKey.from_private_bytes(b"\4" * 32)
-    public, text = operator.public_key().public_bytes_raw(), hostkeys.expulsion(A, B, 1)
+    public, text = operator.public_key().public_bytes_raw(), hostkeys.expulsion_text(A, B, 1)
     signature = operator.sign(text)
-    assert hostkeys.signed(public, signature, text)
-    changed = [hostkeys.expulsion(B, B, 1), hostkeys.expulsion(A, A, 1), hostkeys.expulsion(A, B, 2)]
-    assert not any(hostkeys.signed(public, signature, each) for each in changed)
-    assert not hostkeys.signed(PUBLIC[0], signature, text)
-    assert not hostkeys.signed(b"", b"", text)
+    assert hostkeys.verify_signature(public, signature, text)
+    changed = [
+        hostkeys.expulsion_text(B, B, 1),
+        hostkeys.expulsion_text(A, A, 1),
+        hostkeys.expulsion_text(A, B, 2),
+    ]
+    assert not any(hostkeys.verify_signature(public, signature, each) for each in changed)
+    assert not hostkeys.verify_signature(PUBLIC[0], signature, text)
+    assert not hostkeys.verify_signature(b"", b"", text)

@@ -9,12 +9,12 @@ from meshd.wire.errors import WireError
 from meshd.wire.header import Type
 from meshd.wire.key_exchange import (
     Answer,
-    Question,
+    KeyRequest,
     VersionedKey,
-    asker_of,
     open_answer,
+    requester_of,
     seal_answer,
-    seal_question,
+    seal_request,
 )
 
 SHARED, NONCE, ASKER, TEXT = b"k" * 32, b"n" * 12, b"a" * 16, b"q" * 16
@@ -32,12 +32,12 @@ def sealed(prefix, clear, body):
     ("kind", "key_id", "prefix"), [(Type.KEY_ASK, 0, "51070000"), (Type.JOIN_ASK, 5, "51080005")]
 )
 def test_a_question_has_the_documented_layout_and_is_as_long_as_its_answer(kind, key_id, prefix):
-    datagram = seal_question(kind, key_id, SHARED, ASKER, Question(TEXT, VERSION, b"p" * 32), NONCE)
+    datagram = seal_request(kind, key_id, SHARED, ASKER, KeyRequest(TEXT, VERSION, b"p" * 32), NONCE)
     assert datagram == sealed(prefix, ASKER, TEXT + PACKED_VERSION + b"p" * 32 + bytes(67))
     assert len(datagram) == len(seal_answer(SHARED, TEXT, Answer.GIVEN, GIVEN, NONCE))
-    assert asker_of(datagram) == ASKER
+    assert requester_of(datagram) == ASKER
     with pytest.raises(WireError, match="shorter"):
-        asker_of(datagram[:-1])
+        requester_of(datagram[:-1])
 
 
 @pytest.mark.parametrize(("number", "name"), list(enumerate(["GIVEN", "IN_USE", "USED_UP", "EXPIRED"])))

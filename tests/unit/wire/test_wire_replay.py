@@ -2,11 +2,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.wire.rate import TokenBucket
-from meshd.wire.replay import REPLAY_WINDOW, Window
+from meshd.wire.replay import REPLAY_WINDOW, ReplayWindow
 
 
-def accepts(window: Window, counter: int) -> bool:
-    fresh = window.fresh(counter)
+def accepts(window: ReplayWindow, counter: int) -> bool:
+    fresh = window.is_fresh(counter)
     if fresh:
         window.mark(counter)
     return fresh
@@ -21,7 +21,7 @@ def accepts(window: Window, counter: int) -> bool:
     )
 )
 def test_the_window_agrees_with_a_set_of_all_that_was_seen(counters):
-    window = Window()
+    window = ReplayWindow()
     seen: set[int] = set()
     for counter in counters:
         expected = counter not in seen and counter > max(seen, default=-1) - REPLAY_WINDOW
@@ -32,27 +32,27 @@ def test_the_window_agrees_with_a_set_of_all_that_was_seen(counters):
 
 @given(st.permutations(range(REPLAY_WINDOW // 8)))
 def test_any_order_within_the_window_is_accepted_exactly_once(counters):
-    window = Window()
+    window = ReplayWindow()
     assert all(accepts(window, counter) for counter in counters)
     assert not any(accepts(window, counter) for counter in counters)
 
 
 def test_the_edge_of_the_window_is_exact():
-    window = Window()
+    window = ReplayWindow()
     window.mark(1024)
-    assert window.fresh(1)
-    assert not window.fresh(0)
+    assert window.is_fresh(1)
+    assert not window.is_fresh(0)
 
 
 def test_asking_changes_nothing():
-    window = Window()
-    assert window.fresh(10**12)
-    assert window.fresh(0)
+    window = ReplayWindow()
+    assert window.is_fresh(10**12)
+    assert window.is_fresh(0)
     assert accepts(window, 0)
 
 
 def test_the_window_does_not_grow_with_the_jump():
-    window = Window()
+    window = ReplayWindow()
     for counter in (0, REPLAY_WINDOW - 1, REPLAY_WINDOW + 1, 2**47, 2**48):
         window.mark(counter)
         assert window._seen.bit_length() <= REPLAY_WINDOW

@@ -98,7 +98,7 @@ def test_a_renewed_session_seals_under_another_key_and_reads_nothing_that_was_re
     new = a.sealer.seal(b.id, HELLO)
     assert new[8:16] != old[0][8:16]
     assert reason(a, old[1]) == "not-for-me"
-    b.sealer.learn(a.id, a.session)
+    b.sealer.set_session(a.id, a.session)
     assert b.open(new) == Data(a.id, HELLO)
     assert a.open(b.sealer.seal(a.id, HELLO)) == Data(b.id, HELLO), "it knows its peers still"
     b.sealer._counter = 0  # as if it was put back: what a has read stays read
@@ -166,8 +166,8 @@ def test_a_host_cannot_be_spoken_for_with_another_session_of_the_same_ring(pair)
     """Every holder of the ring key can make datagrams, but under a learnt session they are of its host."""
     _, b = pair
     c = Host("c")
-    assert b.sealer.learn(c.id, c.session)
-    c.sealer.learn(b.id, b.session)
+    assert b.sealer.set_session(c.id, c.session)
+    c.sealer.set_session(b.id, b.session)
     assert b.open(c.sealer.seal(b.id, HELLO)).host == c.id
 
 
@@ -192,7 +192,7 @@ def test_a_replay_to_the_restarted_receiver_is_refused_whatever_its_header_says(
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     b.restart()
-    b.sealer.learn(a.id, a.session)
+    b.sealer.set_session(a.id, a.session)
     assert reason(b, datagram) == "not-for-me"
     assert reason(b, datagram[:4] + b.sealer.tag + datagram[8:]) == "bad-tag"
 
@@ -202,7 +202,7 @@ def test_a_replay_after_the_senders_restart_is_refused_without_an_answer(pair):
     opened, held = a.sealer.seal(b.id, HELLO), a.sealer.seal(b.id, HELLO)
     b.open(opened)
     a.restart()
-    assert b.sealer.learn(a.id, a.session)
+    assert b.sealer.set_session(a.id, a.session)
     for datagram in (opened, held):
         error = refused(b, datagram)
         assert (error.reason, error.answer) == ("retired-session", None)
@@ -212,8 +212,8 @@ def test_a_retired_session_is_never_learnt_again(pair):
     a, b = pair
     old = a.session
     a.restart()
-    assert b.sealer.learn(a.id, a.session)
-    assert not b.sealer.learn(a.id, old)
+    assert b.sealer.set_session(a.id, a.session)
+    assert not b.sealer.set_session(a.id, old)
     assert b.sealer.session_of(a.id) == a.session
 
 
@@ -221,7 +221,7 @@ def test_learning_the_current_session_again_keeps_the_window(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     b.open(datagram)
-    assert b.sealer.learn(a.id, a.session)
+    assert b.sealer.set_session(a.id, a.session)
     assert reason(b, datagram) == "replayed"
 
 
@@ -241,14 +241,14 @@ def test_a_forgotten_host_is_neither_read_nor_written(pair):
 
 def test_a_session_that_another_host_has_proved_is_not_taken_from_it(pair):
     a, b = pair
-    assert not b.sealer.learn(Host("thief").id, a.session)
+    assert not b.sealer.set_session(Host("thief").id, a.session)
     assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
 
 
 def test_a_host_does_not_learn_itself():
     a = Host("a")
-    assert not a.sealer.learn(a.id, a.session)
-    assert not a.sealer.learn(a.id, bytes(16))
+    assert not a.sealer.set_session(a.id, a.session)
+    assert not a.sealer.set_session(a.id, bytes(16))
     assert a.sealer.session_of(a.id) is None
 
 
@@ -258,7 +258,7 @@ def test_retired_sessions_are_remembered_up_to_a_bound(monkeypatch):
     table = sessions.Sessions(bytes(16))
     host = b"h" * 16
     for n in range(6):
-        assert table.learn(host, bytes([n] * 16))
+        assert table.set_current(host, bytes([n] * 16))
     assert [table.is_retired(sessions.source_tags(bytes([n] * 16))) for n in range(6)] == [
         False,
         False,
@@ -301,7 +301,7 @@ def test_every_key_on_the_ring_is_read_and_the_primary_one_is_sent_with():
 def test_an_unknown_key_is_refused_without_an_answer(pair):
     _, b = pair
     stranger = Host("stranger", Keyring((OLD_KEY,)))
-    stranger.sealer.learn(b.id, b.session)
+    stranger.sealer.set_session(b.id, b.session)
     error = refused(b, stranger.sealer.seal(b.id, HELLO))
     assert (error.reason, error.answer) == ("unknown-key", None)
 
@@ -343,9 +343,9 @@ def test_more_peers_than_cached_keys_are_all_read():
 def test_a_retired_session_is_no_candidate():
     table = sessions.Sessions(b"m" * 16)
     host, old, new = b"h" * 16, b"o" * 16, b"n" * 16
-    table.learn(host, old)
-    table.learn(host, new)
-    table.consider(host, old)
+    table.set_current(host, old)
+    table.set_current(host, new)
+    table.add_candidate(host, old)
     assert table.find(sessions.source_tags(old)) is None
     assert table.current(host).session == new
 

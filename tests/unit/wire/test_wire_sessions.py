@@ -11,16 +11,16 @@ ONE, TWO, THREE = b"1" * 16, b"2" * 16, b"3" * 16
 
 def test_a_hello_makes_no_candidate_of_this_host_and_replaces_no_known_session():
     table = Sessions(ME)
-    table.learn(A, ONE)
-    table.consider(B, ONE)
-    table.consider(ME, TWO)
+    table.set_current(A, ONE)
+    table.add_candidate(B, ONE)
+    table.add_candidate(ME, TWO)
     assert (table.find(source_tags(ONE)), table.find(source_tags(TWO))) == (table.current(A), None)
 
 
 def test_a_session_belongs_to_the_host_that_proves_it_whoever_greeted_with_it():
     table = Sessions(ME)
-    table.consider(B, ONE)
-    assert table.learn(A, ONE)
+    table.add_candidate(B, ONE)
+    assert table.set_current(A, ONE)
     table.forget(B)
     assert table.find(source_tags(ONE)).host == A
 
@@ -28,8 +28,8 @@ def test_a_session_belongs_to_the_host_that_proves_it_whoever_greeted_with_it():
 def test_a_proof_retires_the_other_candidates_of_that_host_alone():
     table = Sessions(ME)
     for host, session in ((A, ONE), (A, TWO), (B, THREE)):
-        table.consider(host, session)
-    table.learn(A, ONE)
+        table.add_candidate(host, session)
+    table.set_current(A, ONE)
     assert [table.is_retired(source_tags(each)) for each in (ONE, TWO, THREE)] == [False, True, False]
     table.forget(A)
     assert [table.find(source_tags(each)) is None for each in (ONE, TWO, THREE)] == [True, True, False]
@@ -39,9 +39,9 @@ def test_a_proof_retires_the_other_candidates_of_that_host_alone():
 def test_all_sessions_of_a_forgotten_host_are_retired_as_far_as_there_is_room(monkeypatch, kept, retired):
     monkeypatch.setattr("meshd.wire.sessions.RETIRED_SESSIONS", kept)
     table, tags = Sessions(ME), [source_tags(each) for each in (ONE, TWO, THREE)]
-    table.learn(A, ONE)
+    table.set_current(A, ONE)
     for host, session in ((B, B), (A, TWO), (A, THREE)):
-        table.consider(host, session)
+        table.add_candidate(host, session)
     for _ in range(2):
         table.forget(A)
         assert ([*map(table.find, tags)], [*map(table.is_retired, tags)]) == ([None] * 3, retired)

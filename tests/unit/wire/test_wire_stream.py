@@ -346,7 +346,7 @@ def test_nothing_beyond_a_greeting_is_buffered_for_a_stranger():
     assert reason(p.right, bytes(1)) == "version"
     q = pair()
     assert reason(q.right, bytes(100_000)) == "early-data"
-    assert len(q.right._in) == 0
+    assert len(q.right._inbound) == 0
 
 
 def test_a_stream_works_while_the_ring_rotates():

@@ -49,7 +49,7 @@ def acquainted(*hosts: Host) -> None:
     for one in hosts:
         for other in hosts:
             if one is not other:
-                assert one.sealer.learn(other.id, other.session)
+                assert one.sealer.set_session(other.id, other.session)
 
 
 # --- strategies ---------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from meshctl.commands.map import names_address
+from meshctl.commands.map import is_literal_host
 from tests.support.answers import HOST1, STATUS
 
 EVIL = "</script><script>alert(1)</script><!-- \u202e\U0001f980 @policy@ @data@ --> \"'&"
@@ -140,7 +140,7 @@ def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):
     ],
 )
 def test_only_addresses_cannot_be_led_elsewhere(host, is_one):
-    assert names_address(host) is is_one
+    assert is_literal_host(host) is is_one
 
 
 @pytest.fixture

@@ -374,7 +374,7 @@ def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, mesh
 
 
 def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, daemon, meshctl, monkeypatch):
-    monkeypatch.setattr(resolver, "inside", lambda _: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(resolver, "container_resolv_conf", lambda _: signal.raise_signal(signal.SIGTERM))
     assert (meshctl("run", "blue", "true").exit_code, daemon.asked()) == (143, ASKED)
 
 

@@ -52,14 +52,14 @@ def test_verbose_tells_the_details(daemon, meshctl):
 
 
 def test_verbose_has_a_line_for_draining_and_encryption_where_there_is_any(daemon, meshctl):
-    cards = [
+    nics = [
         {"device": "eth0", "result": "untested"},
         {"device": "eth1", "result": "wrong", "computes": "kernel", "detail": "at host2"},
     ]
     more = {
         "host": {**STATUS["host"], "draining": True},
         "encryption": "the kernel",
-        "offload": cards,
+        "offload": nics,
         "loop": None,
     }
     daemon.answers["GET /v1/status"] = (200, STATUS | more)

@@ -75,7 +75,7 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     monkeypatch.setattr(probe, "namespace_of", lambda end: contextlib.nullcontext(namespaces.get(end["mac"])))
     monkeypatch.setattr(probe, "try_path", lambda *path, udp: {"answer": [*path], "full": None})
     monkeypatch.setattr(probe, "source_for", lambda _target: "")
-    monkeypatch.setattr(probe, "going_on", going_on)
+    monkeypatch.setattr(probe, "probing", going_on)
     ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
     steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
     daemon.answers |= {"GET /v1/trace": (200, ends), "POST /v1/trace": (200, WRONG | {"steps": steps})}

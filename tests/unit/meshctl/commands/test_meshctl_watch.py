@@ -86,7 +86,7 @@ def top(daemon, meshctl, net, clock, monkeypatch):
                 ):
                     (folder / name).write_text(f"{value}\n")
 
-        monkeypatch.setattr(watch.terminal, "pressed", lambda key, within_s: sleep(within_s))
+        monkeypatch.setattr(watch.terminal, "wait_for_key", lambda key, within_s: sleep(within_s))
         sleep(0)
         return meshctl("top", *flags)
 
@@ -158,7 +158,7 @@ def test_the_callers_own_tcpdump_goes_before_the_systems(meshctl, net, executed)
 
 
 def test_q_ends_top(daemon, meshctl, monkeypatch):
-    monkeypatch.setattr(watch.terminal, "pressed", lambda key, within_s: key == "q")
+    monkeypatch.setattr(watch.terminal, "wait_for_key", lambda key, within_s: key == "q")
     assert meshctl("top").exit_code == 0
 
 

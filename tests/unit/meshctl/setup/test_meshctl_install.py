@@ -13,7 +13,7 @@ import pytest
 from meshctl.errors import Unreachable
 from meshctl.setup import install
 from meshctl.setup.install import DOCKER_WANTS, PLACES, write
-from meshctl.setup.uninstall import member
+from meshctl.setup.uninstall import name_if_member
 
 ROOT = Path(__file__).parents[4]
 SCRIPTS = sysconfig.get_path("scripts")
@@ -201,7 +201,7 @@ def test_who_is_still_counted_on(rows, name):
                 raise rows
             return rows
 
-    assert member(Daemon()) == name
+    assert name_if_member(Daemon()) == name
 
 
 @pytest.mark.parametrize("runtime", ["cni", "netavark"])
@@ -228,7 +228,7 @@ def test_any_other_link_is_replaced_or_removed_and_its_file_left_alone(meshctl, 
 def test_a_wheel_has_the_texts_in_the_package(monkeypatch, tmp_path):
     (tmp_path / "meshctl/units").mkdir(parents=True)
     monkeypatch.setattr(install, "__file__", str(tmp_path / "meshctl/setup/install.py"))
-    assert install.texts() == tmp_path / "meshctl/units"
+    assert install.units_directory() == tmp_path / "meshctl/units"
 
 
 def test_a_folder_with_a_space_is_quoted_in_the_unit(tmp_path):

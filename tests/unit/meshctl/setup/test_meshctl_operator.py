@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.setup.operator import asked_for, code_lines, new_code, public_key
+from meshctl.setup.operator import code_lines, new_code, public_key, read_code
 
 CODE = "AAAQ-EAYE-AUDA-OCAJ-BIFQ-YDIO"
 PUBLIC = "06f9b9fb89d12464b0bf9b05e6ae18caf8b17565fe63bed805bd57c1c83ac2be"
@@ -43,14 +43,14 @@ def test_the_code_is_the_environments_or_typed_unseen_or_piped(
     monkeypatch.setattr(sys, "stdin", io.StringIO(piped))
     monkeypatch.setattr(sys.stdin, "isatty", lambda: terminal)
     monkeypatch.setattr("getpass.getpass", lambda prompt: print(prompt) or hidden)
-    assert asked_for(PUBLIC).strip() == CODE
+    assert read_code(PUBLIC).strip() == CODE
     assert "code" not in capsys.readouterr().out
 
 
 def test_another_operators_code_is_refused(monkeypatch):
     monkeypatch.setenv("MESHD_OPERATOR_CODE", "2345-67AA" * 3)
     with pytest.raises(Failed, match="does not match the operator key"):
-        asked_for(PUBLIC)
+        read_code(PUBLIC)
 
 
 def test_a_new_code_is_shown_with_the_advice_to_write_it_down():

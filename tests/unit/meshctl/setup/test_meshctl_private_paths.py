@@ -19,7 +19,9 @@ def test_each_outermost_closed_folder_is_named_once_with_the_trees_in_it():
         (top / "link").symlink_to(trees[0])
         for name, mode in {"": 0o755, "a": 0o754, "a/inner": 0o700, "b": 0o750, "passable": 0o711}.items():
             (top / name).chmod(mode)
-        words = [word.removeprefix(f"{top}/") for word in private_paths.words([*trees, top / "link"])]
+        words = [
+            word.removeprefix(f"{top}/") for word in private_paths.script_arguments([*trees, top / "link"])
+        ]
         assert words == ["a", "a/inner/one", "a/three", "/", "b", "b/two", "/"]
         assert [*map(private_paths.reachable, [*trees, top / "b"])] == [False, False, False, True, False]
 

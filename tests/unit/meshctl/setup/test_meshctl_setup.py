@@ -54,16 +54,16 @@ class Kernel:
         pass
 
     def _all(self) -> list[tuple[str, str]]:
-        return [(at, card) for at, card in map(str.split, ["127.0.0.1/8 lo", "::1/128 lo", *self.held])]
+        return [(at, nic) for at, nic in map(str.split, ["127.0.0.1/8 lo", "::1/128 lo", *self.held])]
 
     def interfaces(self) -> dict[int, Interface]:
         return {number: Interface(name, "", 0) for name, number in self._numbers().items()}
 
     def _numbers(self) -> dict[str, int]:
-        return {name: number for number, name in enumerate(dict.fromkeys(card for _, card in self._all()), 1)}
+        return {name: number for number, name in enumerate(dict.fromkeys(nic for _, nic in self._all()), 1)}
 
     def addresses(self) -> list[Address]:
-        return [Address(ipaddress.ip_interface(at), self._numbers()[card], True) for at, card in self._all()]
+        return [Address(ipaddress.ip_interface(at), self._numbers()[nic], True) for at, nic in self._all()]
 
     def source(self, destination: str, index: int = 0) -> str | None:
         source = self.ways.get(destination)

@@ -30,7 +30,7 @@ pytestmark = [
 
 LIBC = ctypes.CDLL(None)
 CLONE_FS, CLONE_NEWNS, CLONE_NEWNET, MS_REC, MS_PRIVATE = 0x200, 0x20000, 0x40000000, 0x4000, 0x40000
-TEXTS = install.texts()
+TEXTS = install.units_directory()
 ACCEPT_RA = "usr/local/lib/sysctl.d/89-meshd-accept-ra.conf"
 UNITS = "usr/local/lib/systemd/system"
 APPLIED = [
@@ -337,7 +337,7 @@ def test_on_a_host_of_a_lab_the_lab_starts_and_stops_the_daemon(
     init, done = ("-o", "json", "init", "--bind", "127.0.0.1"), []
     assert json.loads(meshctl(*init).stdout)["started"] is False
     host = SimpleNamespace(alive=alive, start=lambda: done.append("start"), stop=lambda: done.append("stop"))
-    monkeypatch.setattr(cluster, "here", lambda: host)
+    monkeypatch.setattr(cluster, "current_host", lambda: host)
     monkeypatch.setattr(uninstall, "lab_host", lambda: host)
     assert json.loads(meshctl(*init).stdout)["started"] is True
     assert (meshctl("uninstall").exit_code, done) == (0, expected)
@@ -358,7 +358,7 @@ def test_a_plugin_goes_where_its_runtime_looks(meshctl, monkeypatch, runtime, pa
 def test_the_servers_behind_a_local_resolver_are_found_where_it_writes_them(within, tmp_path, place):
     make(tmp_path / "etc/resolv.conf", "nameserver 127.0.0.53\n")
     make(tmp_path / place, "nameserver 192.0.2.53\n")
-    assert within(resolver.inside) == "nameserver 192.0.2.53\n"
+    assert within(resolver.container_resolv_conf) == "nameserver 192.0.2.53\n"
 
 
 def test_install_again_mends_one_text_and_tells_both_network_managers(installed, meshctl, programs, tmp_path):

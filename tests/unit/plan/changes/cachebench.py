@@ -60,4 +60,4 @@ def counts(bench):
 
 def assert_settled(bench):
     assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
-    assert (counts(bench), bench.cache.withheld) == ((0, 0), False)
+    assert (counts(bench), bench.cache.deletions_withheld) == ((0, 0), False)

@@ -31,7 +31,7 @@ def kinds_of_rows(todo):
 def test_many_rows_are_one_op_that_comes_after_their_devices_and_ends_with_the_neighbours(bench):
     *_, last = bench.change(BLUE)
     assert_settled(bench)
-    rows = [getattr(op.key, "where", "neighbour") for op in ops.singly([last])]
+    rows = [getattr(op.key, "where", "neighbour") for op in ops.expand_bulk([last])]
     assert rows == 2 * ["self"] + 3 * ["master"] + 2 * ["neighbour"]
 
 
@@ -59,7 +59,7 @@ def test_a_refused_row_is_missing_and_the_others_are_believed_to_be_there(bench)
 
 def test_refused_rows_wait_for_the_next_comparison(bench):
     trial = Bench(bench.world)
-    bench.kernel.refuse = dict.fromkeys(ops.singly(trial.change(BLUE)[-1:]), refused(errno.ENOMEM))
+    bench.kernel.refuse = dict.fromkeys(ops.expand_bulk(trial.change(BLUE)[-1:]), refused(errno.ENOMEM))
     bench.change(BLUE)
     assert bench.change(BLUE) == []
 
@@ -80,4 +80,4 @@ def test_the_row_of_a_port_that_is_gone_is_not_written(bench):
     want.compare()
     del have.links[WEB]
     todo = diff.diff(want.kernel.state, have, deletions=False, in_bulk=True)
-    assert WEB not in {op.device for op in ops.singly(todo)}
+    assert WEB not in {op.device for op in ops.expand_bulk(todo)}

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.plan.changes.devices import differences, differing, why_remake
+from meshd.plan.changes.devices import describe_differences, differing_fields, why_recreate
 from meshd.plan.objects import Link, Port, Vxlan
 from tests.plan_world import ip4
 
@@ -35,17 +35,17 @@ TUNNEL = Vxlan(5, ip4("192.0.2.1"), 4789)
 )  # fmt: skip
 def test_a_field_that_differs_is_named_with_both_values(field, wanted, found, told, anew):
     want, have = replace(PLAIN, **{field: wanted}), replace(PLAIN, **{field: found})
-    assert differing(want, have) == [field]
-    assert differences(want, have) == told
-    assert why_remake(want, have) == (told if anew else "")
+    assert differing_fields(want, have) == [field]
+    assert describe_differences(want, have) == told
+    assert why_recreate(want, have) == (told if anew else "")
 
 
 def test_optional_settings_are_not_compared_where_none_is_wanted():
     have = replace(PLAIN, mac=MAC, port=Port(), narrow=True)
-    assert differences(replace(PLAIN, mtu=0), have) == ""
+    assert describe_differences(replace(PLAIN, mtu=0), have) == ""
 
 
 def test_the_hosts_own_macvlan_is_made_anew_for_another_kind_or_mode():
     want = replace(PLAIN, kind="macvlan", parent="eth0", mode="bridge")
     have = replace(want, kind="ipvlan", mode="l2", mtu=1)
-    assert why_remake(want, have) == "kind is ipvlan, should be macvlan; mode is l2, should be bridge"
+    assert why_recreate(want, have) == "kind is ipvlan, should be macvlan; mode is l2, should be bridge"

@@ -12,7 +12,7 @@ from meshd.plan.changes.flapping import (
     FIGHT_BACKOFF_S,
     FIGHT_REPAIRS_PER_MIN,
     FIGHT_WINDOW_S,
-    Fights,
+    FlapDetector,
 )
 from meshd.plan.desired import desired
 from meshd.plan.objects import NeighKey
@@ -26,7 +26,7 @@ NAMED = ("neigh", "10.1.0.66 dev mo11111111")
 
 
 def fought(times, every=1.0, todo=(PUT,), found=WHOLE):
-    fights = Fights()
+    fights = FlapDetector()
     for n in range(times):
         fights.note(todo, found, n * every)
     return fights
@@ -44,13 +44,13 @@ def without(*devices):
     [(4, 1.0, False), (5, 1.0, True), (5, 15.0, True), (100, 15.1, False)],
 )
 def test_so_many_repairs_of_one_object_in_a_minute_are_a_fight(times, every, going):
-    assert bool(fought(times, every).going) is going
+    assert bool(fought(times, every).contested) is going
 
 
 def test_a_repair_that_takes_two_ops_is_one():
     twice = (ops.DelNeigh(ROW), PUT)
-    assert fought(FIGHT_REPAIRS_PER_MIN - 1, todo=twice).going == {}
-    assert fought(FIGHT_REPAIRS_PER_MIN, todo=twice).going.keys() == {NAMED}
+    assert fought(FIGHT_REPAIRS_PER_MIN - 1, todo=twice).contested == {}
+    assert fought(FIGHT_REPAIRS_PER_MIN, todo=twice).contested.keys() == {NAMED}
 
 
 def test_an_object_fought_over_is_held_for_a_time_and_no_other_is():
@@ -58,14 +58,14 @@ def test_an_object_fought_over_is_held_for_a_time_and_no_other_is():
     now = FIGHT_REPAIRS_PER_MIN - 1.0
     other = ops.PutNeigh(NeighKey("mo11111111", ip4("10.1.0.67")), bytes(6))
     for op in (PUT, ops.DelNeigh(ROW)):
-        assert fights.held([op, other], WHOLE, now + 10) == {op: FIGHT_BACKOFF_S - 10}
-    assert fights.held([PUT, other], WHOLE, now + FIGHT_BACKOFF_S) == {}
+        assert fights.postponed([op, other], WHOLE, now + 10) == {op: FIGHT_BACKOFF_S - 10}
+    assert fights.postponed([PUT, other], WHOLE, now + FIGHT_BACKOFF_S) == {}
 
 
 def test_who_goes_on_is_given_in_to_for_longer_each_time_up_to_a_limit():
     fights, now, waits = fought(FIGHT_REPAIRS_PER_MIN), FIGHT_REPAIRS_PER_MIN - 1.0, []
     for _ in range(1100):
-        waits.append(fights.held([PUT], WHOLE, now)[PUT])
+        waits.append(fights.postponed([PUT], WHOLE, now)[PUT])
         now += waits[-1]
         fights.note([PUT], WHOLE, now)  # it was written and undone at once
     assert waits == [60, 120, 240, 480] + [900] * 1096
@@ -75,9 +75,9 @@ def test_a_minute_of_peace_ends_it_and_the_next_one_starts_anew():
     fights = fought(FIGHT_REPAIRS_PER_MIN)
     over = FIGHT_REPAIRS_PER_MIN + FIGHT_BACKOFF_S + FIGHT_WINDOW_S
     fights.note([], WHOLE, over)
-    assert fights.going == {}
+    assert fights.contested == {}
     fights.note([PUT], WHOLE, over)
-    assert fights.going == {}
+    assert fights.contested == {}
 
 
 @pytest.mark.parametrize(
@@ -91,8 +91,8 @@ def test_a_minute_of_peace_ends_it_and_the_next_one_starts_anew():
 def test_what_went_with_its_device_is_not_fought_over_itself(lost, counted):
     found, todo = without(*lost)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
-    assert fights.going.keys() == counted
-    held = fights.held(todo, found, FIGHT_REPAIRS_PER_MIN)
+    assert fights.contested.keys() == counted
+    held = fights.postponed(todo, found, FIGHT_REPAIRS_PER_MIN)
     assert {op.link.name for op in held if isinstance(op, ops.PutLink)} >= set(lost)
     assert held.keys() >= {op for op in todo if op.device in lost}
 
@@ -103,10 +103,10 @@ def test_our_own_tables_are_put_back_and_the_fight_told_of_however_often_somebod
     assert [type(op) for op in todo] == [ops.SetFirewall]
     times = 20 * FIGHT_REPAIRS_PER_MIN
     fights = fought(times, todo=todo, found=flushed)
-    assert [*fights.going] == [kinds.FIREWALL]
-    assert fights.held(todo, flushed, times) == {}
+    assert [*fights.contested] == [kinds.FIREWALL]
+    assert fights.postponed(todo, flushed, times) == {}
     fights.note([], flushed, times + FIGHT_WINDOW_S)
-    assert fights.going == {}, "a minute after the last time"
+    assert fights.contested == {}, "a minute after the last time"
 
 
 def test_what_somebody_takes_out_of_our_sets_or_puts_there_is_put_right_however_often():
@@ -117,8 +117,8 @@ def test_what_somebody_takes_out_of_our_sets_or_puts_there_is_put_right_however_
     todo = diff(WHOLE, found, deletions=True)
     assert {*todo} == {ops.PutElement(lost, b""), ops.DelElement(foreign)}
     fights = fought(20 * FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
-    assert fights.going.keys() == {op.named for op in todo}
-    assert fights.held(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
+    assert fights.contested.keys() == {op.named for op in todo}
+    assert fights.postponed(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
 
 
 def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
@@ -127,13 +127,13 @@ def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
     del found.elements[lost]
     todo = diff(WHOLE, found, deletions=True)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
-    assert {key for key in fights.going if key[0] == "nft"} == {
+    assert {key for key in fights.contested if key[0] == "nft"} == {
         ("nft", 'element inet meshd m_bridges { "mo11111111" }')
     }
-    only_device = Fights()
+    only_device = FlapDetector()
     for n in range(FIGHT_REPAIRS_PER_MIN):
         only_device.note([op for op in todo if isinstance(op, ops.PutLink)], found, n)
-    held = only_device.held(todo, found, FIGHT_REPAIRS_PER_MIN)
+    held = only_device.postponed(todo, found, FIGHT_REPAIRS_PER_MIN)
     assert held
     assert ops.PutElement(lost, b"") not in held
 
@@ -141,13 +141,13 @@ def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
 def test_memory_is_bounded_where_everything_is_flushed():
     todo = [ops.PutNeigh(NeighKey("mo11111111", n.to_bytes(4, "big")), bytes(6)) for n in range(20_000)]
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo)
-    assert len(fights._times) == len(fights.going) == 1024
+    assert len(fights._times) == len(fights.contested) == 1024
     fights.note([], WHOLE, 1000.0)
-    assert fights._times == fights.going == {}
+    assert fights._times == fights.contested == {}
 
 
 def test_the_object_is_called_as_people_call_it():
-    assert list(fought(FIGHT_REPAIRS_PER_MIN).going) == [NAMED]
+    assert list(fought(FIGHT_REPAIRS_PER_MIN).contested) == [NAMED]
 
 
 BRIDGE, VXLAN = WHOLE.links["mo11111111"], WHOLE.links["mv11111111"]
@@ -164,13 +164,13 @@ BRIDGE, VXLAN = WHOLE.links["mo11111111"], WHOLE.links["mv11111111"]
 def test_a_port_counts_unless_it_only_lost_its_bridge_and_a_device_that_is_there_holds_up_nothing(
     todo, counted
 ):
-    assert [*fought(5, todo=todo).held(todo, WHOLE, 5.0)] == todo[:counted]
+    assert [*fought(5, todo=todo).postponed(todo, WHOLE, 5.0)] == todo[:counted]
 
 
 def test_a_port_that_waits_for_its_bridge_still_gets_its_own_rows():
     found, todo = without(BRIDGE.name)
     (row,) = (ops.PutFdb(key, target) for key, target in WHOLE.fdb.items() if key.where == "self")
-    held = fought(5, todo=todo, found=found).held([*todo, row], found, 5.0)
+    held = fought(5, todo=todo, found=found).postponed([*todo, row], found, 5.0)
     assert (ops.PutLink(VXLAN) in held, row in held) == (True, False)
 
 
@@ -179,5 +179,5 @@ def test_each_bridge_that_is_fought_over_holds_up_its_own_ports():
     ports = [ops.PutLink(msgspec.structs.replace(VXLAN, name=f"mv{n}", master=f"mo{n}")) for n in (1, 2)]
     fights = fought(5, todo=bridges + ports)
     fights.note([], WHOLE, 5.0)
-    assert [*fights.going] == [op.named for op in bridges]
-    assert [*fights.held(bridges + ports, WHOLE, 5.0)] == bridges + ports
+    assert [*fights.contested] == [op.named for op in bridges]
+    assert [*fights.postponed(bridges + ports, WHOLE, 5.0)] == bridges + ports

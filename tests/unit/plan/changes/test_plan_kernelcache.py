@@ -74,7 +74,7 @@ def test_rows_of_a_host_failed_for_days_go_when_deletions_may_and_come_back_with
     bench.world.aged = frozenset({B})
     bench.change(BLUE, deletions=False)
     assert bench.kernel.state == whole
-    assert bench.cache.withheld
+    assert bench.cache.deletions_withheld
     assert bench.compare() == []  # no repair: it was still owed
     assert bench.kernel.state == desired(bench.world.view())
     assert not bench.kernel.state.neigh
@@ -204,13 +204,13 @@ def test_what_only_peers_explained_waits_for_permission():
     bench.world.release("db")
     assert bench.change(endpoints={BLUE: {id_of("db")}}, deletions=False) == []
     assert bench.change(BLUE, deletions=False) == []
-    assert bench.cache.withheld
+    assert bench.cache.deletions_withheld
     assert bench.compare(deletions=False) == []
     assert bench.kernel.state == before
     assert bench.cache.counts()["stale"] == 3
     bench.compare(deletions=True)
     assert bench.kernel.state == desired(bench.world.view())
-    assert not bench.cache.withheld
+    assert not bench.cache.deletions_withheld
 
 
 def test_what_was_to_go_and_is_wanted_again_is_not_stale():
@@ -467,7 +467,7 @@ def test_elements_that_may_not_go_yet_are_counted_until_they_do():
     stray = elements.element("vnis", b"\0\0\x07")
     bench.kernel.state.elements[stray] = b""
     bench.compare(deletions=False)
-    assert bench.cache.withheld
+    assert bench.cache.deletions_withheld
     assert bench.cache.counts()["stale"] == 1
     bench.compare()
     assert stray not in bench.kernel.state.elements
@@ -686,14 +686,23 @@ def cost_of_one_here(remotes, locals_):
     for kernel in (have, part.kernel):
         for of in ("links", "fdb", "neigh", "elements"):
             setattr(kernel, of, Counted(getattr(kernel, of)))
-    part.claims, part.remote, part.ends = map(Counted, (part.claims, part.remote, part.ends))
+    part.claims, part.remote, part.local_objects = map(
+        Counted, (part.claims, part.remote, part.local_objects)
+    )
     part.local, bench.cache.local.attachments = Counted(part.local), Counted(bench.cache.local.attachments)
     kernels_ = [
         getattr(kernel, of) for kernel in (have, part.kernel) for of in ("links", "fdb", "neigh", "elements")
     ]
     bench.world.endpoints = Counted(bench.world.endpoints)
     bench.world.attachments = Counted(bench.world.attachments)
-    counted = [*kernels_, part.claims, part.remote, part.ends, part.local, bench.cache.local.attachments]
+    counted = [
+        *kernels_,
+        part.claims,
+        part.remote,
+        part.local_objects,
+        part.local,
+        bench.cache.local.attachments,
+    ]
     counted += [bench.world.endpoints, bench.world.attachments]
     costs = []
     for there in (True, False):

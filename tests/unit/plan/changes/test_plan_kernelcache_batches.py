@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.model import HOST_NETNS, Subnet
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
-from meshd.plan.changes.rowevents import EntryEvent, recreated
+from meshd.plan.changes.rowevents import EntryEvent, recreate_ops
 from meshd.plan.desired import desired
 from meshd.plan.objects import FdbKey, FdbTarget, Link
 from tests.plan_world import BLUE, BRIDGE, LAN, OVERLAY, RED, A, B, World, id_of
@@ -117,10 +117,10 @@ def test_each_refusal_is_shown_and_holds_up_no_other_until_its_endpoint_goes(ben
 def test_all_rows_that_are_fought_over_are_left_alone_and_shown(bench):
     puts = [ops.PutNeigh(*row) for row in bench.kernel.state.neigh.items()]
     for _ in range(5):
-        bench.cache.repaired(puts, 0.0)
-    bench.cache.repaired([], 1.0)
+        bench.cache.count_repairs(puts, 0.0)
+    bench.cache.count_repairs([], 1.0)
     bench.kernel.state.neigh.clear()
-    assert bench.cache.touched({op.key: EntryEvent(gone=True) for op in puts}, 1.0) == ([], True)
+    assert bench.cache.handle_entry_events({op.key: EntryEvent(gone=True) for op in puts}, 1.0) == ([], True)
     assert counts(bench) == (4, 0)
     bench.kernel.state.addrs.clear()
     assert [*map(type, bench.compare(now=2.0))] == [ops.PutAddr] * 2
@@ -132,7 +132,10 @@ def test_a_row_that_was_led_elsewhere_is_repaired_in_each_network(bench):
     for network, (id_,) in ids(66).items():
         row = FdbKey(names.vxlan(network), names.endpoint_mac(id_), "master")
         event = {replace(row, dev="eth9"): EntryEvent(bridge=names.bridge(network))}
-        assert bench.cache.touched(event, 0.0) == (recreated(ops.PutFdb(row, FdbTarget())), True)
+        assert bench.cache.handle_entry_events(event, 0.0) == (
+            recreate_ops(ops.PutFdb(row, FdbTarget())),
+            True,
+        )
 
 
 def test_every_endpoint_without_rows_is_counted_and_shown(bench):
@@ -191,4 +194,4 @@ def test_unrecorded_are_containers_devices_whose_record_was_never_seen(bench):
     bench.kernel.state.links["modeadbeef"] = Link("modeadbeef", "bridge", "", 1500)
     release(bench, 2)
     bench.cache.compare(bench.world.view(), copy.deepcopy(bench.kernel.state), 0.0, deletions=True)
-    assert bench.cache.unrecorded() == ["mhdeadbeef"]
+    assert bench.cache.unrecorded_devices() == ["mhdeadbeef"]

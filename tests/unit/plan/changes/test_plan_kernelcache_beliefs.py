@@ -9,7 +9,7 @@ from meshd.errors import KernelError
 from meshd.model import HOST_NETNS, Attachment, Network, Subnet
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
-from meshd.plan.changes.rowevents import EntryEvent, recreated
+from meshd.plan.changes.rowevents import EntryEvent, recreate_ops
 from meshd.plan.desired import desired, desired_parts
 from meshd.plan.elements import element
 from meshd.plan.objects import (
@@ -85,31 +85,33 @@ def attach_to_lan(bench, name, ip):
         ({NEIGHBOUR: EntryEvent(MAC)}, [], True),
         ({STRAY: EntryEvent()}, [], True),
         ({STRAY: EntryEvent(MAC), MOVED: EntryEvent()}, [], False),
-        ({MOVED: EntryEvent(FdbTarget(), bridge=BR)}, recreated(ops.PutFdb(ROW, FdbTarget())), True),
+        ({MOVED: EntryEvent(FdbTarget(), bridge=BR)}, recreate_ops(ops.PutFdb(ROW, FdbTarget())), True),
         ({MOVED: EntryEvent(gone=True, bridge=BR)}, [], True),
     ],
 )
 def test_an_event_leads_to_a_repair_to_a_comparison_or_to_nothing(rows, repairs, suffice):
-    assert running().cache.touched(rows, 0.0) == (repairs, suffice)
+    assert running().cache.handle_entry_events(rows, 0.0) == (repairs, suffice)
 
 
 def test_a_row_that_was_never_written_is_not_repaired_but_believed_once_it_is_there():
     bench = running()
     bench.kernel.state.neigh, bench.kernel.refuse = {STRAY: MAC}, {PUT: refused(105)}
     bench.compare(deletions=False)
-    assert bench.cache.touched({NEIGHBOUR: EntryEvent(gone=True)}, 0.0) == ([], False)
-    assert bench.cache.touched({NEIGHBOUR: EntryEvent(MAC), STRAY: EntryEvent(gone=True)}, 0.0) == ([], True)
+    assert bench.cache.handle_entry_events({NEIGHBOUR: EntryEvent(gone=True)}, 0.0) == ([], False)
+    assert bench.cache.handle_entry_events(
+        {NEIGHBOUR: EntryEvent(MAC), STRAY: EntryEvent(gone=True)}, 0.0
+    ) == ([], True)
     assert (bench.cache.have.neigh, counts(bench)[1]) == ({NEIGHBOUR: MAC}, 0)
 
 
 def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_out_of():
     bench = running()
     for _ in range(4):
-        bench.cache.repaired([PUT], 0.0)
+        bench.cache.count_repairs([PUT], 0.0)
     bench.kernel.state.neigh.clear()
     assert bench.compare(now=1.0) == [PUT]
     bench.kernel.state.neigh.clear()
-    assert bench.cache.touched({NEIGHBOUR: EntryEvent(gone=True)}, 2.0) == ([], True)
+    assert bench.cache.handle_entry_events({NEIGHBOUR: EntryEvent(gone=True)}, 2.0) == ([], True)
     assert counts(bench) == (1, 0)
     assert bench.compare(now=11.0) == []
     (finding,) = inspect(bench)["missing"]
@@ -206,7 +208,7 @@ def test_what_may_not_go_yet_is_counted_through_other_changes_until_its_device_g
     bench.kernel.state.fdb[FdbKey(VETH, b"\2" * 6, "master")] = FdbTarget(local=True)
     bench.compare(deletions=False)
     attach(bench)
-    assert (counts(bench), bench.cache.withheld) == ((0, 3), True)
+    assert (counts(bench), bench.cache.deletions_withheld) == ((0, 3), True)
     for name, stale in (("web", 2), ("second", 0)):
         bench.world.release(name)
         changed(bench, name)
@@ -374,7 +376,7 @@ def test_of_local_endpoints_that_go_one_by_one_the_last_takes_the_network_down()
         changed(bench, name)
         assert bench.kernel.state.addrs == desired(bench.world.view()).addrs
         row = FdbKey(names.veth(id_of(name)), names.endpoint_mac(id_of(name)), "master")
-        assert bench.cache.touched({row: EntryEvent(gone=True)}, 0.0) == ([], True), (
+        assert bench.cache.handle_entry_events({row: EntryEvent(gone=True)}, 0.0) == ([], True), (
             "it is not wanted any more"
         )
     assert_settled(bench)

@@ -45,8 +45,8 @@ def test_joining_and_subtracting_leave_the_firewalls_text():
 def test_a_kernel_is_divided_by_the_keys_of_another_and_keeps_its_values(text, within, outside):
     kernel, other = networks(1, 2, firewall="a"), networks(2, 3, firewall=text)
     other.neigh = dict.fromkeys(other.neigh, bytes(6))
-    assert kernels.overlap(kernel, other) == networks(2, firewall=within)
-    assert kernels.beyond(kernel, other) == networks(1, firewall=outside)
+    assert kernels.intersection(kernel, other) == networks(2, firewall=within)
+    assert kernels.difference(kernel, other) == networks(1, firewall=outside)
 
 
 def test_the_tables_count_as_one_object():
@@ -73,7 +73,7 @@ def test_a_networks_share_is_found_by_the_marks_of_its_devices():
     ],
 )
 def test_an_op_does_to_the_value_what_it_does_to_the_real_kernel(before, op, after):
-    kernels.carry_out(before, op)
+    kernels.apply_op(before, op)
     assert before == after
 
 
@@ -85,11 +85,11 @@ def test_a_bridge_takes_its_rows_of_its_ports_along_and_leaves_them_their_own():
         fdb={FdbKey("mv1", MAC, "self"): FdbTarget(dst=IP)},
         elements=networks(1).elements,
     )
-    kernels.carry_out(kernel, ops.DelLink("mo1"))
+    kernels.apply_op(kernel, ops.DelLink("mo1"))
     assert kernel == left
 
 
 def test_letting_go_empties_the_rows_alone():
     kernel = networks(1, 2)
-    kernels.let_go(kernel)
+    kernels.clear_gradually(kernel)
     assert kernel == replace(networks(1, 2), fdb={}, neigh={})

@@ -4,7 +4,14 @@ import pytest
 
 from meshd.plan import names
 from meshd.plan.changes import ops
-from meshd.plan.changes.rowevents import EntryEvent, delete_of, moved_from, put_of, put_right, wanted
+from meshd.plan.changes.rowevents import (
+    EntryEvent,
+    delete_op,
+    desired_put_op,
+    displaced_entry,
+    put_op,
+    repair_ops,
+)
 from meshd.plan.desired import desired_parts
 from meshd.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
 from tests.plan_world import BLUE, blue_on_two_hosts, id_of, ip4
@@ -21,11 +28,11 @@ def parts():
 
 
 def test_what_is_wanted_is_found_by_its_key(parts):
-    assert wanted(parts, NEIGHBOUR) == ops.PutNeigh(NEIGHBOUR, REMOTE)
-    assert wanted(parts, FAR) == ops.PutFdb(FAR, FdbTarget())
-    assert wanted(parts, NEAR) == ops.PutFdb(NEAR, FdbTarget(local=True))
-    assert wanted(parts, NeighKey(BRIDGE, ip4("10.1.0.99"))) is None
-    assert put_of(Kernel(), FAR) is None
+    assert desired_put_op(parts, NEIGHBOUR) == ops.PutNeigh(NEIGHBOUR, REMOTE)
+    assert desired_put_op(parts, FAR) == ops.PutFdb(FAR, FdbTarget())
+    assert desired_put_op(parts, NEAR) == ops.PutFdb(NEAR, FdbTarget(local=True))
+    assert desired_put_op(parts, NeighKey(BRIDGE, ip4("10.1.0.99"))) is None
+    assert put_op(Kernel(), FAR) is None
 
 
 @pytest.mark.parametrize(
@@ -44,22 +51,22 @@ def test_what_is_wanted_is_found_by_its_key(parts):
     ],
 )
 def test_a_mac_that_leads_to_another_port_of_its_bridge_has_lost_the_row_that_it_had(parts, key, bridge, row):
-    assert moved_from(parts, key, bridge) == row
+    assert displaced_entry(parts, key, bridge) == row
 
 
 def test_an_altered_row_of_a_bridge_is_made_anew():
     put = ops.PutFdb(FAR, FdbTarget())
-    assert put_right(put, EntryEvent()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
-    assert put_right(put, EntryEvent(gone=True)) == [put]
+    assert repair_ops(put, EntryEvent()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
+    assert repair_ops(put, EntryEvent(gone=True)) == [put]
     for other in (
         ops.PutFdb(NEAR, FdbTarget(local=True)),
         ops.PutFdb(FdbKey(VXLAN, REMOTE, "self"), FdbTarget(nhid=7)),
         ops.PutNeigh(NEIGHBOUR, REMOTE),
     ):
-        assert put_right(other, EntryEvent()) == [other]
+        assert repair_ops(other, EntryEvent()) == [other]
 
 
 def test_ops_say_what_the_row_becomes():
     assert ops.PutNeigh(NEIGHBOUR, REMOTE).value == REMOTE
     assert ops.PutFdb(FAR, FdbTarget()).value == FdbTarget()
-    assert (delete_of(FAR), delete_of(NEIGHBOUR)) == (ops.DelFdb(FAR), ops.DelNeigh(NEIGHBOUR))
+    assert (delete_op(FAR), delete_op(NEIGHBOUR)) == (ops.DelFdb(FAR), ops.DelNeigh(NEIGHBOUR))

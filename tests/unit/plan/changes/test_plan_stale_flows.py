@@ -6,7 +6,14 @@ import pytest
 
 from meshd.model import Endpoint
 from meshd.plan import elements
-from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, doubt, is_stale, recreated
+from meshd.plan.changes.stale_flows import (
+    ConntrackEntry,
+    FlowChanges,
+    Published,
+    after_element_changes,
+    after_table_recreation,
+    is_stale,
+)
 from meshd.plan.firewall import own_port_elements
 
 TCP, UDP = 6, 17
@@ -55,14 +62,16 @@ def test_published_on_one_address_it_is_that_address_s():
 
 
 def test_an_address_that_is_given_up_is_on_neither_side():
-    gone = FlowChanges(given_up=frozenset({OLD}))
+    gone = FlowChanges(released_ips=frozenset({OLD}))
     assert is_stale(connection("192.0.2.1", OLD), gone, HOST)
     assert is_stale(connection("203.0.113.7", ip("203.0.113.7"), src=OLD), gone, HOST)
     assert not is_stale(connection("192.0.2.1", WEB), gone, HOST)
 
 
 def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew():
-    changed = recreated({elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD)})
+    changed = after_table_recreation(
+        {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD)}
+    )
     there, here = ip("203.0.113.7"), ip("192.0.2.1")
 
     def began(src, dst, back):
@@ -81,7 +90,7 @@ def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
         elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
         elements.element("routed4", WEB): b"",
     }
-    assert recreated(whole) == FlowChanges(bare=frozenset({OLD}))
+    assert after_table_recreation(whole) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
 
 
 def test_elements_say_what_is_in_doubt():
@@ -100,11 +109,11 @@ def test_elements_say_what_is_in_doubt():
         elements.element("targets4", b"mhdddddddd", WEB),  # the address is another port's now
         elements.element("macs", b"mhcccccccc", MAC),
     ]
-    assert doubt(puts, gone) == FlowChanges(
+    assert after_element_changes(puts, gone) == FlowChanges(
         (Published(None, UDP, 53, WEB, 5353), Published(ip("::2"), TCP, 80, ip("fd00::2"), 81)),
         frozenset({OLD, ip("fd00::3")}),
     )
-    assert doubt({}, []) == FlowChanges()
+    assert after_element_changes({}, []) == FlowChanges()
 
 
 def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint():
@@ -112,15 +121,19 @@ def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint
     vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
     gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
     assert (
-        doubt({}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()})
+        after_element_changes(
+            {}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()}
+        )
         == FlowChanges()
     )
-    assert doubt({}, gone, ()) == FlowChanges(given_up=frozenset(vips))
+    assert after_element_changes({}, gone, ()) == FlowChanges(released_ips=frozenset(vips))
 
 
 def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
-    assert doubt({}, own_port_elements("mh11111111", mine)) == FlowChanges(given_up=frozenset(mine.ips))
+    assert after_element_changes({}, own_port_elements("mh11111111", mine)) == FlowChanges(
+        released_ips=frozenset(mine.ips)
+    )
 
 
 def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_in_doubt():
@@ -134,7 +147,7 @@ def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_
         elements.element("vips6", web): b"",
     }
     ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
-    assert recreated(whole) == FlowChanges(ports, bare={web})
+    assert after_table_recreation(whole) == FlowChanges(ports, unmasqueraded_ips={web})
 
 
 def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():

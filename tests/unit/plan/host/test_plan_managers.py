@@ -94,33 +94,35 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
 
-    card = Nic("eth0", index=2)
-    assert (files.owner(card, tmp_path), files.maker("br0", tmp_path)) == (None, None)
+    nic = Nic("eth0", index=2)
+    assert (files.owner(nic, tmp_path), files.bridge_creator("br0", tmp_path)) == (None, None)
     put("etc/network/interfaces", "source interfaces.d/*\n")
     put("etc/network/interfaces.d/x", "iface eth0 inet dhcp\niface br7 inet manual\n  bridge_ports none\n")
-    assert files.owner(card, tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
-    assert files.maker("br7", tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x")
+    assert files.owner(nic, tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
+    assert files.bridge_creator("br7", tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x")
     put("run/systemd/netif/links/2", CONFIGURED.format("/etc/systemd/network/a.network"))
-    assert files.owner(card, tmp_path).program == NETWORKD
+    assert files.owner(nic, tmp_path).program == NETWORKD
     assert files.owner(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
     put("run/NetworkManager/devices/2", "[device]\nmanaged=true\nconnection-uuid=u\n")
-    assert files.owner(card, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
     put("run/NetworkManager/devices/4", "[device]\nmanaged=true\nconnection-uuid=u\n")
     put("run/NetworkManager/system-connections/Wired connection 1.nmconnection", "")
-    assert files.owner(card, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
     for watched in ("eth0.nmconnection", "eth0-u.nmconnection"):
         put(f"run/NetworkManager/system-connections/{watched}", "")
-        assert files.owner(card, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
+        assert files.owner(nic, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
         assert files.owner(Nic("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
         (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
     put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
     put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")
-    assert files.maker("br0", tmp_path) == Owner(NETWORKD, "/etc/systemd/network/5-br0.netdev")
-    assert files.maker("br1", tmp_path) is None
+    assert files.bridge_creator("br0", tmp_path) == Owner(NETWORKD, "/etc/systemd/network/5-br0.netdev")
+    assert files.bridge_creator("br1", tmp_path) is None
     put("run/systemd/network/10-netplan-br1.netdev", "[NetDev]\nName=br1\nKind=bridge\n")
-    assert files.maker("br1", tmp_path) == Owner(NETPLAN, "/run/systemd/network/10-netplan-br1.netdev")
+    assert files.bridge_creator("br1", tmp_path) == Owner(
+        NETPLAN, "/run/systemd/network/10-netplan-br1.netdev"
+    )
     (tmp_path / "run/NetworkManager/devices/2").write_bytes(b"\xff\xfe[device]\n")
-    assert files.owner(card, tmp_path).program == NETWORKD, "what cannot be read says nothing"
+    assert files.owner(nic, tmp_path).program == NETWORKD, "what cannot be read says nothing"
 
 
 @pytest.mark.parametrize(
@@ -148,7 +150,7 @@ OWNERS = [Owner(program, "/etc/x") for program in (NETWORKD, NETWORK_MANAGER, NE
 
 @pytest.mark.parametrize("owner", OWNERS, ids=lambda owner: owner.program)
 def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
-    told = [*managers.add_port_there(owner, "br0", "eth0"), *managers.keep_off(owner, "br0")]
+    told = [*managers.add_port_there(owner, "br0", "eth0"), *managers.unmanage_commands(owner, "br0")]
     if owner.program != IFUPDOWN:
         told += managers.have_it_make(owner, "br0", "eth0", MAC)
     assert all("\n" not in line for line in told)
@@ -188,14 +190,14 @@ def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_met
 
 
 def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
-    assert [managers.told(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
+    assert [managers.describe_owner(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
         "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
     ]  # fmt: skip
-    assert managers.keep_off(Owner(NETWORK_MANAGER), "br0")[0] == (
+    assert managers.unmanage_commands(Owner(NETWORK_MANAGER), "br0")[0] == (
         r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0\n' >/etc/NetworkManager/conf.d/meshd-br0.conf"
     )
     for dhcp in (False, True):
-        assert ("DHCP lease" in managers.at_boot(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
+        assert ("DHCP lease" in managers.boot_advice(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
 
 
 def test_both_of_our_files_come_before_the_cards_own():
@@ -241,7 +243,7 @@ def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
             ],
         ),
         (
-            managers.keep_off,
+            managers.unmanage_commands,
             NETWORKD,
             [
                 r"printf '[Match]\nName=br0\n\n[Link]\nUnmanaged=yes\n' >/etc/systemd/network/00-br0.network",
@@ -249,7 +251,7 @@ def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
             ],
         ),
         (
-            managers.keep_off,
+            managers.unmanage_commands,
             NETWORK_MANAGER,
             [
                 r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0;interface-name:eth0\n' >/etc/NetworkManager/conf.d/meshd-br0-eth0.conf",
@@ -308,7 +310,11 @@ def test_odd_names_are_written_to_the_managers_files_unchanged(tmp_path):
     owner, names = Owner(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
     run_recipe(managers.have_it_make(owner, *names, MAC), tmp_path)
     run_recipe(
-        [*managers.keep_off(owner, *names), *managers.keep_off(Owner(NETWORK_MANAGER), ODD_BRIDGE)], tmp_path
+        [
+            *managers.unmanage_commands(owner, *names),
+            *managers.unmanage_commands(Owner(NETWORK_MANAGER), ODD_BRIDGE),
+        ],
+        tmp_path,
     )
     assert {file.name: file.read_text() for file in tmp_path.iterdir() if file.name != owner.file} == {
         f"10-{ODD_BRIDGE}.netdev": f"[NetDev]\nName={ODD_BRIDGE}\nKind=bridge\nMACAddress={MAC}\n",

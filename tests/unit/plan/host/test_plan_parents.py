@@ -43,7 +43,7 @@ BROKEN = {
 
 @pytest.mark.parametrize(("asked", "words"), BROKEN.values(), ids=BROKEN)
 def test_each_rule_is_one_line_that_names_parent_and_network(asked, words):
-    assert len(list(parents.faults(asked))) == 1
+    assert len(list(parents.parent_problems(asked))) == 1
     with pytest.raises(Conflict) as caught:
         parents.check(asked)
     assert caught.value.what.startswith(f"parent {asked.parent.name} of network yard ")
@@ -124,7 +124,7 @@ def test_every_other_network_and_every_subnet_is_checked():
         others,
         False,
     )
-    assert [words for words, _ in parents.faults(asked)] == [
+    assert [words for words, _ in parents.parent_problems(asked)] == [
         "is used in macvlan mode vepa by network green",
         "is on a different LAN from fd00::/64: it has fd01::1/64",
     ]

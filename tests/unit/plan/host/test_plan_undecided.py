@@ -28,9 +28,9 @@ def test_a_prefix_or_range_of_something_other_than_addresses_is_undecided(left, 
     ):
         rules_of = {"forward": [{"expr": parts}]}.__getitem__
         assert verdicts.judge(rules_of, base, PACKET).rule is None
-        assert refusals.certain(rules_of, base, PACKET) is None
+        assert refusals.certain_refusal(rules_of, base, PACKET) is None
 
 
 def test_one_matching_element_decides_a_set():
     members = [PORT_PREFIX, {"elem": {"val": {"range": [7000, 9000]}, "comment": "web"}}]
-    assert verdicts.holds({"op": "==", "left": PORT, "right": {"set": members}}, PACKET)
+    assert verdicts.certainly_matches({"op": "==", "left": PORT, "right": {"set": members}}, PACKET)

@@ -11,14 +11,14 @@ from meshd.state.addresses.allocation import (
     NeedBlock,
     blocks_view,
     choose,
-    holdings,
-    low_water,
+    free_space_by_owner,
+    is_running_low,
 )
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import pseudo_network_id
 from meshd.state.addresses.usage import Usage
 
 NET = b"N" * 16
@@ -279,26 +279,26 @@ def test_low_water_is_a_quarter_of_own_space_with_cooling_counted_as_taken(used,
     world.use(*used)
     for index in released:
         world.release(index, 990.0)
-    assert low_water(world.space, world.book, world.usage, B, 1000.0) is expected
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
 
 
 def test_a_host_with_no_automatic_space_is_at_low_water():
     world = World((8, 4, B), ip_range=("10.1.0.0/29",))
-    assert low_water(world.space, world.book, world.usage, B, 0.0)
-    assert low_water(world.space, world.book, world.usage, D, 0.0)
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
+    assert is_running_low(world.space, world.book, world.usage, D, 0.0)
 
 
 def test_reserved_addresses_are_neither_free_nor_taken():
     world = World((14, 2, B))  # 15 is the broadcast address
-    assert not low_water(world.space, world.book, world.usage, B, 0.0)
+    assert not is_running_low(world.space, world.book, world.usage, B, 0.0)
     world.use(14)
-    assert low_water(world.space, world.book, world.usage, B, 0.0)
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
 
 
 def test_holdings_and_blocks_add_up():
     world = World((4, 4, B), (8, 8, C))
     world.use(2, 4, 5, 9)
-    assert holdings(world.space, world.book, world.usage) == [
+    assert free_space_by_owner(world.space, world.book, world.usage) == [
         FreeSpace(C, 6, 6),
         FreeSpace(B, 2, 2),
         FreeSpace(A, 1, 1),
@@ -343,8 +343,11 @@ def test_an_address_names_its_own_quarantine_and_not_the_one_before():
 
 
 def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
-    world = World((8, 2, B), (10, 2, B), (12, 2, singles_of(NET)), (14, 2, B))
-    assert holdings(world.space, world.book, world.usage) == [FreeSpace(A, 6, 6), FreeSpace(B, 5, 5)]
+    world = World((8, 2, B), (10, 2, B), (12, 2, pseudo_network_id(NET)), (14, 2, B))
+    assert free_space_by_owner(world.space, world.book, world.usage) == [
+        FreeSpace(A, 6, 6),
+        FreeSpace(B, 5, 5),
+    ]
     assert blocks_view(world.space, world.book, world.usage) == [
         BlockView("10.1.0.0/29", A, 6),
         BlockView("10.1.0.8/30", B, 4),
@@ -356,7 +359,10 @@ def test_owners_are_ordered_by_what_they_can_give_then_by_what_they_have_then_by
     world = World((3, 1, D), (4, 1, C), (5, 11, B))
     world.hand(8, 8, b"E" * 16, B, world.book.held_by(NET, B)[0][0])
     world.use(2)
-    assert b"".join(each.owner[:1] for each in holdings(world.space, world.book, world.usage)) == b"BCDEA"
+    assert (
+        b"".join(each.owner[:1] for each in free_space_by_owner(world.space, world.book, world.usage))
+        == b"BCDEA"
+    )
 
 
 @pytest.mark.parametrize(
@@ -375,13 +381,13 @@ def test_low_water_counts_no_address_twice_nor_one_that_has_cooled_or_is_exclude
     for index, at in released.items():
         world.release(index, at)
     world.use(*used)
-    assert low_water(world.space, world.book, world.usage, B, 1000.0) is expected
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
 
 
 def test_a_fifth_of_own_space_is_low_water():
     world = World((8, 5, B))
     world.use(8, 9, 10, 11)
-    assert low_water(world.space, world.book, world.usage, B, 0.0)
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
 
 
 def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
@@ -403,7 +409,7 @@ def test_an_address_of_any_own_block_is_used_again():
 def test_what_cannot_be_handed_on_counts_as_free_beside_what_can():
     world = World((4, 2, B), (8, 4, C))
     world.hand(4, 2, C, B, world.book.held_by(NET, B)[0][0])
-    assert FreeSpace(C, 6, 4) in holdings(world.space, world.book, world.usage)
+    assert FreeSpace(C, 6, 4) in free_space_by_owner(world.space, world.book, world.usage)
 
 
 def test_low_water_counts_over_all_own_blocks():
@@ -411,6 +417,6 @@ def test_low_water_counts_over_all_own_blocks():
     world.use(4, 8, 9)
     for index in (10, 14, 13, 5):
         world.release(index, 990.0)
-    assert not low_water(world.space, world.book, world.usage, B, 1000.0)
+    assert not is_running_low(world.space, world.book, world.usage, B, 1000.0)
     world.use(6)
-    assert low_water(world.space, world.book, world.usage, B, 1000.0)
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0)

@@ -8,7 +8,7 @@ from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
 from meshd.state.addresses.allocation import choose
-from meshd.state.addresses.blocks import block_size, deal, genesis, transfer
+from meshd.state.addresses.blocks import block_size, distribute_initial_blocks, genesis, transfer
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.layout import Layout
@@ -70,7 +70,7 @@ def test_successors_differ_between_networks():
 )
 def test_half_the_range_is_dealt_in_equal_aligned_chunks(cidr, fields, others, expected):
     first = genesis(NET, space(cidr).size, A, [A])
-    dealt = deal(first, space(cidr, **fields), [A, *hosts(others)])
+    dealt = distribute_initial_blocks(first, space(cidr, **fields), [A, *hosts(others)])
     assert [(start, size) for _, start, size in spans(dealt)] == expected
     assert [host for host, _, _ in spans(dealt)] == hosts(others)[: len(expected)]
     assert {item.body.parent for item in dealt} <= {first.id}
@@ -83,7 +83,7 @@ def test_half_the_range_is_dealt_in_equal_aligned_chunks(cidr, fields, others, e
 def test_a_deal_never_exceeds_half_and_never_overlaps(bits, count):
     subnet = space(f"10.1.0.0/{32 - bits}")
     first = genesis(NET, subnet.size, A, [])
-    dealt = deal(first, subnet, hosts(min(count, 256)))
+    dealt = distribute_initial_blocks(first, subnet, hosts(min(count, 256)))
     book = book_of(first, *dealt)
     assert not book.quarantined(NET)
     assert sum(item.body.size for item in dealt) <= subnet.size // 2
@@ -320,7 +320,7 @@ def handed(*steps, successors=()):
 
 def confirmed(*steps):
     book = handed(*steps)
-    for key in book.sound_ones(NET):
+    for key in book.uncontested_grants(NET):
         book.confirm(key)
     return book
 

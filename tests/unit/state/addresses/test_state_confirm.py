@@ -11,11 +11,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from meshd.config import HOLD_IDS_MAX, HOLD_RETRY_S
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
-from meshd.state.addresses.blocks import deal, genesis, transfer
-from meshd.state.addresses.confirm import Confirming
+from meshd.state.addresses.blocks import distribute_initial_blocks, genesis, transfer
+from meshd.state.addresses.confirm import ConfirmationTracker
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.successors import naming, successor_of_forgotten, transfers
+from meshd.state.addresses.successors import appointment_grant, successor_of_forgotten, transfers
 
 NET = b"N" * 16
 A, B, C, D, E = HOSTS = tuple(bytes([letter]) * 16 for letter in b"ABCDE")
@@ -33,7 +33,7 @@ def book_of(*grants):
 
 
 def watched(me, book, *grants):
-    waiting = Confirming(me, book)
+    waiting = ConfirmationTracker(me, book)
     for grant in grants:
         waiting.watch(grant_id(grant))
     return waiting
@@ -126,11 +126,11 @@ def test_no_question_is_longer_than_a_message_may_be():
 def test_a_confirmer_that_knows_of_another_grant_for_the_space_is_not_sound_about_it():
     other = Grant(NET, 10, 4, C, A, grant_id(GENESIS))
     book = book_of(GENESIS, TO_B)
-    assert book.sound(grant_id(TO_B))
+    assert book.is_uncontested(grant_id(TO_B))
     book.add(grant_item(other))
-    assert not book.sound(grant_id(TO_B))
-    assert not book.sound(grant_id(other))
-    assert not book.sound(b"unknown")
+    assert not book.is_uncontested(grant_id(TO_B))
+    assert not book.is_uncontested(grant_id(other))
+    assert not book.is_uncontested(b"unknown")
 
 
 class Host:
@@ -142,7 +142,7 @@ class Host:
 
     def restart(self):
         self.book = GrantBook()
-        self.waiting = Confirming(self.me, self.book)
+        self.waiting = ConfirmationTracker(self.me, self.book)
         for item in self.disk.values():
             self.book.add(item)
         for key in self.disk:
@@ -173,7 +173,7 @@ class Donors(RuleBasedStateMachine):
         first = grant_item(Grant(NET, 0, 16, A, A, NO_PARENT, successors))
         for host in self.hosts:
             host.commit(first)
-        for item in deal(first, SPACE, HOSTS) if dealt else ():
+        for item in distribute_initial_blocks(first, SPACE, HOSTS) if dealt else ():
             self.hosts[0].commit(item)
 
     def together(self, one, other):
@@ -223,7 +223,7 @@ class Donors(RuleBasedStateMachine):
                 continue
             for key in due.get(confirmer.me, ()):
                 confirmer.commit(me.disk[key])
-                if confirmer.book.sound(key) and rng.random() >= loss:
+                if confirmer.book.is_uncontested(key) and rng.random() >= loss:
                     me.waiting.heard(confirmer.me, [key])
         me.waiting.take_confirmed(())
 
@@ -284,10 +284,10 @@ class Donors(RuleBasedStateMachine):
         for host in self.hosts:
             for confirmer, keys in host.waiting.due(1e9, HOSTS, ()).items():
                 there = next(other for other in self.hosts if other.me == confirmer)
-                host.waiting.heard(confirmer, [key for key in keys if there.book.sound(key)])
+                host.waiting.heard(confirmer, [key for key in keys if there.book.is_uncontested(key)])
             host.waiting.take_confirmed(())
             for block in host.book.owned(NET, host.me):
-                assert host.book.valid(block.grant) or not host.book.sound(block.grant)
+                assert host.book.valid(block.grant) or not host.book.is_uncontested(block.grant)
 
 
 TestDonors = Donors.TestCase
@@ -314,7 +314,7 @@ class Successions(RuleBasedStateMachine):
         return [host for host in self.hosts if host is not of and self.sides.get(host.me, 0) == side]
 
     def tell_successors(self, source, to):
-        for key in source.book.namings(NET):
+        for key in source.book.appointments(NET):
             to.commit(source.disk[key])
 
     @rule(rng=st.randoms(use_true_random=False), exact=st.none() | st.integers(0, 15), answered=st.booleans())
@@ -343,7 +343,7 @@ class Successions(RuleBasedStateMachine):
         for confirmer in self.reached(host):
             for key in due.get(confirmer.me, ()) if rng.random() < 0.7 else ():
                 confirmer.commit(host.disk[key])
-                if confirmer.book.sound(key) and rng.random() < 0.7:
+                if confirmer.book.is_uncontested(key) and rng.random() < 0.7:
                     self.tell_successors(confirmer, host)
                     host.waiting.heard(confirmer.me, [key])
         host.waiting.take_confirmed(self.forgotten)
@@ -352,11 +352,11 @@ class Successions(RuleBasedStateMachine):
     def name_successors(self, rng):
         host = rng.choice(self.hosts)
         near = {each.me: each for each in self.reached(host)}
-        item = naming(host.book, NET, host.me, {*near, host.me}, self.forgotten)
+        item = appointment_grant(host.book, NET, host.me, {*near, host.me}, self.forgotten)
         for successor in item.body.successors if item else ():
-            for key in host.book.sound_ones(NET):
+            for key in host.book.uncontested_grants(NET):
                 near[successor].commit(host.disk[key])
-            if not all(map(near[successor].book.sound, host.book.sound_ones(NET))):
+            if not all(map(near[successor].book.is_uncontested, host.book.uncontested_grants(NET))):
                 return
         if item:
             host.commit(item)

@@ -269,7 +269,7 @@ def test_a_grant_that_is_unknown_waits_or_begins_before_its_parent_has_no_chain_
     book = book_of(GENESIS, to_b, early, waiting)
     assert book.invalid == {grant_id(early): "outside its parent"}
     for key in map(grant_id, (early, unknown, waiting)):
-        assert (book.chain(key), book.confirmers(key), book.sound(key)) == ((), frozenset(), False)
+        assert (book.chain(key), book.confirmers(key), book.is_uncontested(key)) == ((), frozenset(), False)
 
 
 def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_came():
@@ -280,7 +280,7 @@ def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_c
     assert book.quarantined(NET) == [
         Quarantine(8, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
     ]
-    assert book.sound_ones(NET) == [*map(grant_id, beside)]
+    assert book.uncontested_grants(NET) == [*map(grant_id, beside)]
     assert [block.start for block in book.owned(NET, D)] == [4, 16]
 
 

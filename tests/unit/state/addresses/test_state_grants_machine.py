@@ -11,7 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invar
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import NO_PARENT, Endpoint, Item, Key, Kind, Network, Released, Subnet, Version
 from meshd.state.addresses.allocation import NeedBlock, choose
-from meshd.state.addresses.blocks import deal, genesis, transfer
+from meshd.state.addresses.blocks import distribute_initial_blocks, genesis, transfer
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import Layout
@@ -67,7 +67,7 @@ class Cluster(RuleBasedStateMachine):
     @initialize(dealt=st.booleans())
     def create(self, dealt):
         first = genesis(NET, SPACE.size, HOSTS[0], HOSTS)
-        for item in [first, *(deal(first, SPACE, HOSTS[:3]) if dealt else ())]:
+        for item in [first, *(distribute_initial_blocks(first, SPACE, HOSTS[:3]) if dealt else ())]:
             self.hosts[HOSTS[0]].commit(item, self.now)
 
     @rule(me=HOST, count=st.integers(1, 5))
@@ -118,7 +118,7 @@ class Cluster(RuleBasedStateMachine):
             silent = [w for w in host.book.confirmers(key) if self.sides[w] != self.sides[me]]
             for confirmer in host.book.confirmers(key) - set(silent):
                 self.hosts[confirmer].commit(host.disk[Key(Kind.GRANT, key)], self.now)
-                silent += [] if self.hosts[confirmer].book.sound(key) else [confirmer]
+                silent += [] if self.hosts[confirmer].book.is_uncontested(key) else [confirmer]
             if silent:
                 return False
             host.confirmed.add(key)

@@ -47,13 +47,13 @@ def test_text_and_packed_addresses_of_either_family_give_the_same_index():
     assert {
         dual.index_of(ip) for ip in ("10.1.0.9", packed("10.1.0.9"), "fd00:1::9", packed("fd00:1::9"))
     } == {9}
-    assert dual.together(dual.wanted(["fd00:1::9", "10.1.0.9"])) == 9
-    assert dual.together([]) is None
+    assert dual.shared_index(dual.parse_requested(["fd00:1::9", "10.1.0.9"])) == 9
+    assert dual.shared_index([]) is None
 
 
 def test_every_index_comes_back_from_its_addresses():
     dual = laid(V4, V6)
-    assert [dual.together(dual.ips(index)) for index in range(256)] == list(range(256))
+    assert [dual.shared_index(dual.ips(index)) for index in range(256)] == list(range(256))
 
 
 def test_a_v6_only_network_hands_out_the_first_65536_addresses():
@@ -82,8 +82,8 @@ def test_an_address_that_is_no_index_is_refused_naming_the_subnets(subnets, ip, 
 
 def test_addresses_of_different_indices_or_of_none_are_not_together():
     dual = laid(V4, V6)
-    assert dual.wanted(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
-    assert dual.together([packed("10.1.0.9"), packed("fd00:1::8")]) is None
+    assert dual.parse_requested(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
+    assert dual.shared_index([packed("10.1.0.9"), packed("fd00:1::8")]) is None
     assert [dual.index_of(ip) for ip in ("fd00:1::ff", "fd00:1::100", "fd00:1::dead:beef")] == [
         255,
         None,
@@ -93,7 +93,7 @@ def test_addresses_of_different_indices_or_of_none_are_not_together():
 
 def test_two_addresses_of_one_family_are_too_many():
     with pytest.raises(BadRequest) as caught:
-        laid(V4, V6).wanted(["10.1.0.9", "10.1.0.10"])
+        laid(V4, V6).parse_requested(["10.1.0.9", "10.1.0.10"])
     assert (
         "too many addresses (10.1.0.9 and 10.1.0.10): an endpoint has one address per IP family"
         in caught.value.what
@@ -206,7 +206,7 @@ def test_a_v6_range_anywhere_in_the_subnet_goes_with_the_first_indices(subnets, 
     every = {one.ips(index) for index in range(one.start, one.end)}
     assert len({ips[-1] for ips in every}) == one.size
     for index in range(one.start, one.end, 5):
-        assert layout.together(one.ips(index)) == index
+        assert layout.shared_index(one.ips(index)) == index
         assert all(any(ipaddress.ip_address(ip) in p for p in one.prefixes) for ip in one.ips(index))
 
 
@@ -245,7 +245,7 @@ def test_each_subnet_has_its_space_and_the_v6_one_goes_with_all_that_it_has_room
         127: "the broadcast address",
     }
     assert 7 not in first.reserved
-    assert layout.together(layout.wanted(["10.2.0.44", "fd00:1::12c"])) == 300
+    assert layout.shared_index(layout.parse_requested(["10.2.0.44", "fd00:1::12c"])) == 300
     assert [layout.length_of(packed(ip)) for ip in ("10.1.0.9", "10.2.0.9", "fd00:1::7", "10.9.0.0")] == [
         24, 25, 64, 32
     ]  # fmt: skip
@@ -288,9 +288,9 @@ def test_a_layout_is_kept_until_too_many_are(monkeypatch):
 def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
     layout = laid(V4, V6)
     assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
-    assert layout.wanted(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
+    assert layout.parse_requested(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
     with pytest.raises(BadRequest, match="not in any subnet"):
-        layout.wanted(["10.1.0.9", "fd00:2::9"])
+        layout.parse_requested(["10.1.0.9", "fd00:2::9"])
 
 
 def test_an_ipv6_subnet_goes_with_the_ipv4_one_that_it_starts_with_and_not_with_an_earlier_one():

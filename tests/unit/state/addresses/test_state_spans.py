@@ -5,7 +5,15 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.state.addresses.spans import SPACE_END, SpanMap, aligned, count, gaps, highest_aligned, power_below
+from meshd.state.addresses.spans import (
+    SPACE_END,
+    SpanMap,
+    aligned_blocks,
+    count,
+    floor_power_of_two,
+    gaps,
+    highest_aligned,
+)
 
 N = 40
 RANGES = st.tuples(st.integers(0, N), st.integers(0, N)).map(sorted)
@@ -57,7 +65,7 @@ def test_highest_aligned_is_the_largest_then_highest(window, most):
 
 @given(RANGES)
 def test_aligned_cuts_a_range_into_whole_buddies(window):
-    blocks = list(aligned(*window))
+    blocks = list(aligned_blocks(*window))
     assert [index for at, size in blocks for index in range(at, at + size)] == list(range(*window))
     assert all(size & (size - 1) == 0 and at % size == 0 for at, size in blocks)
     assert all(
@@ -68,7 +76,7 @@ def test_aligned_cuts_a_range_into_whole_buddies(window):
 
 @given(st.integers(0, 1 << 70))
 def test_power_below_is_within_a_factor_of_two(number):
-    power = power_below(number)
+    power = floor_power_of_two(number)
     assert power <= number < 2 * power or number == power == 0
     assert power & (power - 1) == 0
 

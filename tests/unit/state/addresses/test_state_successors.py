@@ -5,8 +5,8 @@ import itertools
 from meshd.model import NO_PARENT, Grant
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.addresses.successors import (
-    line,
-    naming,
+    appointment_grant,
+    line_of_succession,
     successor_of_forgotten,
     successor_of_leaving,
     transfers,
@@ -33,9 +33,9 @@ def spans(items):
 
 def test_the_line_goes_up_from_the_nearest_and_ends_with_the_successors():
     grants = book()
-    assert [*line(grants, grant_id(TO_C))] == [B, A, D, E]
-    assert [*line(grants, grant_id(GENESIS))] == [D, E]
-    assert [*line(grants, b"?" * 16)] == []
+    assert [*line_of_succession(grants, grant_id(TO_C))] == [B, A, D, E]
+    assert [*line_of_succession(grants, grant_id(GENESIS))] == [D, E]
+    assert [*line_of_succession(grants, b"?" * 16)] == []
 
 
 def test_a_forgotten_hosts_space_goes_to_the_nearest_that_was_not_forgotten_itself():
@@ -91,21 +91,21 @@ def test_without_a_receiver_space_stays():
 def test_successors_are_named_until_there_are_two_and_again_when_one_has_gone_for_good():
     alone = GrantBook()
     alone.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
-    assert naming(alone, NET, A, {A}, ()) is None
+    assert appointment_grant(alone, NET, A, {A}, ()) is None
     for there, gone, successors in (({A, B}, (), (B,)), ({A, B, C}, (), (B, C)), ({A, C, D}, {B}, (B, C, D))):
-        item = naming(alone, NET, A, there, gone)
-        assert naming(alone, NET, B, there, gone) is None, "it is the owner's to do"
+        item = appointment_grant(alone, NET, A, there, gone)
+        assert appointment_grant(alone, NET, B, there, gone) is None, "it is the owner's to do"
         assert alone.add(item)
         assert not alone.valid(item.id)
-        assert naming(alone, NET, A, {A, B, C, D, E}, gone) is None, (
+        assert appointment_grant(alone, NET, A, {A, B, C, D, E}, gone) is None, (
             "a grant that is not in force names nobody"
         )
         alone.confirm(item.id)
         assert alone.successors(NET) == successors
-        assert naming(alone, NET, A, {A, B, C, D, E}, gone) is None or len(successors) == 1
+        assert appointment_grant(alone, NET, A, {A, B, C, D, E}, gone) is None or len(successors) == 1
     assert alone.owner_of(NET, 0) == alone.owner_of(NET, 1) == A
     assert alone.quarantined(NET) == []
-    assert [*line(alone, item.id)][-3:] == [B, C, D]
+    assert [*line_of_succession(alone, item.id)][-3:] == [B, C, D]
 
 
 def test_the_order_of_successors_does_not_depend_on_the_order_of_the_grants():
@@ -120,19 +120,21 @@ def test_the_order_of_successors_does_not_depend_on_the_order_of_the_grants():
 
 
 def test_only_as_many_successors_are_named_as_are_lacking_and_none_that_has_gone():
-    assert len(naming(book(), NET, A, {A, B, C, D}, {E}).body.successors) == 1
-    assert naming(book(), NET, A, {A, D, E}, {E}) is None
-    assert naming(GrantBook(), NET, A, {A, B}, ()) is None
+    assert len(appointment_grant(book(), NET, A, {A, B, C, D}, {E}).body.successors) == 1
+    assert appointment_grant(book(), NET, A, {A, D, E}, {E}) is None
+    assert appointment_grant(GrantBook(), NET, A, {A, B}, ()) is None
 
 
 def test_a_successor_that_has_taken_over_names_another_in_its_place():
     grants = book(taken := Grant(NET, 0, 128, D, A, grant_id(GENESIS)))
     grants.confirm(grant_id(taken))
-    assert naming(grants, NET, D, {B, D, E}, {A}).body == Grant(NET, 0, 1, D, D, grant_id(taken), (B,))
+    assert appointment_grant(grants, NET, D, {B, D, E}, {A}).body == Grant(
+        NET, 0, 1, D, D, grant_id(taken), (B,)
+    )
 
 
 def test_nothing_goes_to_the_giver_itself_and_a_grant_without_its_parent_has_no_line():
     assert transfers(book(), [NET], A, lambda _: A) == []
     assert successor_of_leaving(book(), grant_id(GENESIS), D, {D, E}, []) == E
     orphan = Grant(NET, 0, 1, B, C, b"?" * 16)
-    assert [*line(book(orphan), grant_id(orphan))] == []
+    assert [*line_of_succession(book(orphan), grant_id(orphan))] == []

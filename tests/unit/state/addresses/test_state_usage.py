@@ -8,7 +8,7 @@ import pytest
 
 from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, Item, Kind, Released, Version
-from meshd.state.addresses.singles import known_by, place_of, singles_of
+from meshd.state.addresses.singles import grant_index_of, pseudo_network_id, reuse_index
 from meshd.state.addresses.usage import Usage
 
 NET, OTHER, HOST = b"N" * 16, b"O" * 16, b"H" * 16
@@ -161,10 +161,10 @@ def test_reservations_are_undone_to_an_earlier_state_or_handed_to_another_endpoi
     usage = Usage()
     for network, index in ((NET, 9), (NET, 9), (OTHER, 7), (NET, 8)):
         usage.reserve(network, index, E1)
-    usage.restore(E1, usage.places(E1)[:2])
+    usage.restore(E1, usage.indices_of(E1)[:2])
     assert view(usage, 0.0) == ([9], [])
-    usage.hand(E1, E2)
-    assert (usage.places(E1), usage.places(E2)) == ((), ((NET, 9), (OTHER, 7)))
+    usage.transfer_reservation(E1, E2)
+    assert (usage.indices_of(E1), usage.indices_of(E2)) == ((), ((NET, 9), (OTHER, 7)))
     assert (usage.of(NET).holders, usage.of(NET).released) == ({9: (E2,)}, {})
     assert [usage.uses(E2, network) for network in (NET, OTHER, b"?" * 16)] == [True, True, False]
 
@@ -174,7 +174,7 @@ def test_an_index_is_released_when_its_last_holder_goes_and_not_before():
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 1.0)
-    assert (usage.of(NET).holders, usage.of(NET).released, usage.places(E1)) == ({9: (E2,)}, {}, ())
+    assert (usage.of(NET).holders, usage.of(NET).released, usage.indices_of(E1)) == ({9: (E2,)}, {}, ())
     usage.forget(E2, 2.0)
     assert usage.of(NET).released == {9: 2.0}
 
@@ -207,9 +207,9 @@ def test_all_single_addresses_of_an_endpoint_cool_and_its_tombstone_is_filed_wit
     usage, ips = Usage(), (bytes(4), bytes(16))
     body = msgspec.structs.replace(live(E1, 9).body, ips=ips, apart=(9, 16))
     usage.observe(msgspec.structs.replace(live(E1, 9), body=body), 0.0)
-    usage.observe(dead(E1, known_by(body)), 1.0)
+    usage.observe(dead(E1, reuse_index(body)), 1.0)
     assert view(usage, 1.0) == ([], [9, 16])
-    assert view(usage, 1.0, singles_of(NET)) == ([], sorted(map(place_of, ips)))
-    assert usage.of(singles_of(NET)).former == {place_of(ips[1]): (E1,)}
+    assert view(usage, 1.0, pseudo_network_id(NET)) == ([], sorted(map(grant_index_of, ips)))
+    assert usage.of(pseudo_network_id(NET)).former == {grant_index_of(ips[1]): (E1,)}
     usage.forget(E1, 2.0)
-    assert usage.of(singles_of(NET)).former == {}
+    assert usage.of(pseudo_network_id(NET)).former == {}

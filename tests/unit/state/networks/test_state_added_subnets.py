@@ -8,10 +8,10 @@ import pytest
 
 from meshd.errors import BadRequest
 from meshd.model import NO_PARENT, Grant, Network, Subnet
-from meshd.state.addresses.blocks import deal, genesis
+from meshd.state.addresses.blocks import distribute_initial_blocks, genesis
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.addresses.layout import Layout
-from meshd.state.networks.added_subnets import V4_START, plan_opening, space_size, with_opened
+from meshd.state.networks.added_subnets import V4_START, plan_addition, space_size, with_added_subnets
 from meshd.state.networks.subnets import parse_subnets
 from tests.support.layout import texts
 
@@ -27,7 +27,7 @@ def blue(*subnets, **fields):
 
 
 def plan(network, *texts, gateways=()):
-    return plan_opening(NET, network, parse_subnets(texts, "add-subnet"), gateways)
+    return plan_addition(NET, network, parse_subnets(texts, "add-subnet"), gateways)
 
 
 def opening(*texts, after=GENESIS, network=None, owner=A, **changed):
@@ -52,7 +52,9 @@ def test_an_added_v4_subnet_is_a_space_of_its_own_and_shares_the_v6_one():
     opens = plan(network, "10.2.0.0/24", gateways=("10.2.0.254",))
     start = V4_START + int(ipaddress.ip_address("10.2.0.0"))
     assert opens == (Subnet("10.2.0.0/24", "10.2.0.254", start),)
-    layout = Layout.build(NET, with_opened(network, [Grant(NET, start, 256, A, A, NO_PARENT, opens=opens)]))
+    layout = Layout.build(
+        NET, with_added_subnets(network, [Grant(NET, start, 256, A, A, NO_PARENT, opens=opens)])
+    )
     assert [space.start for space in layout.spaces] == [0, start]
     assert texts(layout.spaces[1], start + 5) == ("10.2.0.5/24", "fd00:1::100:a02:5/64")
     assert layout.index_of("fd00:1::100:a02:5") == layout.index_of("10.2.0.5")
@@ -86,9 +88,9 @@ def test_what_cannot_be_added_is_refused(network, texts, line):
 
 def test_a_grant_that_opens_a_subnet_gives_its_space_to_the_creator_to_hand_on():
     root = opening("10.2.0.0/24")
-    network = with_opened(blue(), [root])
+    network = with_added_subnets(blue(), [root])
     space = Layout.build(NET, network).spaces[1]
-    dealt = deal(grant_item(root), space, [A, B])
+    dealt = distribute_initial_blocks(grant_item(root), space, [A, B])
     book = book_of(GENESIS, root, *(item.body for item in dealt))
     assert (owner(book, "10.2.0.5", network), owner(book, "10.2.0.200", network)) == (A, B)
     assert owner(book, "10.1.0.5", network) == A
@@ -175,7 +177,7 @@ def test_a_network_goes_on_though_its_cloned_creator_opened_one_subnet_in_anothe
     own = blue(V6) if ":" in one[0] else blue()
     grants = [opening(*texts, network=own) for texts in (one, other)]
     for order in (grants, grants[::-1]):
-        layout = Layout.build(NET, with_opened(own, order))
+        layout = Layout.build(NET, with_added_subnets(own, order))
         assert len(layout.spaces) == 2
         for grant in grants:
             last = ipaddress.ip_network(grant.opens[0].cidr)[100]
@@ -198,7 +200,7 @@ def test_a_genesis_grant_covers_all_spaces_of_a_network_made_with_several_subnet
     network = blue(V4, Subnet("10.2.0.0/25", "10.2.0.1", 256))
     layout = Layout.build(NET, network)
     root = genesis(NET, layout.end, A, [A, B])
-    dealt = [item for space in layout.spaces for item in deal(root, space, [A, B])]
+    dealt = [item for space in layout.spaces for item in distribute_initial_blocks(root, space, [A, B])]
     book = book_of(root.body, *(item.body for item in dealt))
     assert [owner(book, ip, network) for ip in ("10.1.0.9", "10.1.0.209", "10.2.0.9", "10.2.0.109")] == [
         A,
@@ -262,4 +264,4 @@ def test_each_pair_of_overlapping_subnets_is_named_once_and_alike_on_all_hosts(c
 
 def test_a_network_gets_every_subnet_of_every_grant():
     pair, single = opening("10.2.0.0/24", "fd00:2::/64"), opening("10.3.0.0/24")
-    assert with_opened(blue(), [pair, single]).subnets == (V4, *pair.opens, *single.opens)
+    assert with_added_subnets(blue(), [pair, single]).subnets == (V4, *pair.opens, *single.opens)

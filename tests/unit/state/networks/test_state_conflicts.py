@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.model import Network, Subnet
-from meshd.state.networks.conflicts import NetworkConflict, lan_conflicts, rivals
+from meshd.state.networks.conflicts import NetworkConflict, find_conflicts, lan_conflicts
 
 IDS = [bytes([n]) * 16 for n in range(40)]
 
@@ -21,7 +21,7 @@ def lan(*cidrs, parent=None, ip_range=(), driver="macvlan"):
     return net(*cidrs, driver=driver, ip_range=ip_range, options={"parent": parent} if parent else {})
 
 
-def found(*networks, by=rivals):
+def found(*networks, by=find_conflicts):
     return by(dict(zip(IDS, networks, strict=False)))
 
 
@@ -93,7 +93,9 @@ def test_it_finds_one_where_and_only_where_two_overlap(drawn):
 
 
 def test_rivals_are_the_same_in_whatever_order_networks_are_known():
-    assert rivals({IDS[1]: net(vni=7), IDS[0]: net(vni=7)}) == [NetworkConflict(IDS[0], IDS[1], "vni 7")]
+    assert find_conflicts({IDS[1]: net(vni=7), IDS[0]: net(vni=7)}) == [
+        NetworkConflict(IDS[0], IDS[1], "vni 7")
+    ]
 
 
 def test_a_network_is_not_its_own_rival_nor_one_by_what_is_no_prefix():
@@ -117,7 +119,7 @@ def test_a_subnet_that_gives_out_nothing_has_no_rival():
 
 
 def test_any_subnet_of_a_network_may_have_a_rival():
-    for make, by in ((net, rivals), (lan, lan_conflicts)):
+    for make, by in ((net, find_conflicts), (lan, lan_conflicts)):
         one = make("10.1.0.0/24")
         one = msgspec.structs.replace(
             one, vni=1, subnets=(*one.subnets, Subnet("10.2.0.0/24", "10.2.0.1", 256))

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Network, Subnet
-from meshd.state.networks.docker import CreateArguments, check_fit, check_kind, filed_under, read
+from meshd.state.networks.docker import CreateArguments, check_kind, check_matches, read, record_id
 from meshd.state.networks.request import NetworkRequest
 
 V4 = Subnet("10.1.0.0/24", "10.1.0.1")
@@ -54,9 +54,9 @@ def test_what_docker_leaves_open_or_says_alike_fits():
         rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
     )
     check_kind(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
-    check_fit(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
+    check_matches(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
     for network in (rich, BLUE):
-        check_fit(network, CreateArguments("id", {}, (V4,)))
+        check_matches(network, CreateArguments("id", {}, (V4,)))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_what_docker_leaves_open_or_says_alike_fits():
 )
 def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, words):
     with pytest.raises(Conflict, match=words):
-        check_fit(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
+        check_matches(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,9 @@ def test_an_unknown_option_or_value_is_refused_by_name(key, value):
 
 
 def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
-    assert filed_under("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
+    assert record_id("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
     assert read(CreateArguments("-", {}, ())).name == "27c7367e70a1"
-    assert read(CreateArguments("a/b", {}, ())).name == filed_under("a/b").hex()[:12]
+    assert read(CreateArguments("a/b", {}, ())).name == record_id("a/b").hex()[:12]
 
 
 def test_each_subnet_keeps_dockers_gateway():

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import Unavailable
-from meshd.state.networks.pools import default_v4, default_v6, in_brief, ula48
+from meshd.state.networks.pools import default_v4, default_v6, summarise_routes, ula48
 from meshd.state.networks.prefixes import Prefixes, UsedPrefix
 
 NETS = [bytes([n]) * 16 for n in range(60)]
@@ -152,4 +152,4 @@ def test_of_too_many_routes_those_in_the_pools_come_first_and_the_longest_are_wi
         "198.51.100.0/24",
         "2001:db8::/64",
     ]
-    assert " ".join(in_brief(routes, [net("10.0.0.0/8"), net("fd00::/8")], most)) == told
+    assert " ".join(summarise_routes(routes, [net("10.0.0.0/8"), net("fd00::/8")], most)) == told

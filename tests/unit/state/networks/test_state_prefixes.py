@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.state.networks.prefixes import Prefixes, UsedPrefix, free_from, meeting, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix, find_overlap, free_from, parse_used_prefix
 
 
 def net(text):
@@ -23,7 +23,7 @@ def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, want
     taken = Prefixes(UsedPrefix(prefix, str(prefix)) for prefix in [*kept, *gone])
     for prefix in gone:
         taken.remove(UsedPrefix(prefix, str(prefix)))
-    found = taken.meeting(wanted)
+    found = taken.overlapping(wanted)
     assert (found is not None) == any(wanted.overlaps(prefix) for prefix in kept)
     assert found is None or (found.prefix in kept and found.prefix.overlaps(wanted))
     if found is not None:
@@ -37,18 +37,18 @@ def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, want
 def test_the_families_are_apart_and_each_has_its_words():
     known = [Prefixes([UsedPrefix(net("10.0.0.0/16"), "a"), UsedPrefix(net("fd00::/64"), "b")])]
     known.append(Prefixes([UsedPrefix(net("10.1.0.0/24"), "c")]))
-    assert meeting(net("10.1.0.0/16"), known).what == "c"
-    assert meeting(net("fd00::/48"), known).what == "b"
-    assert meeting(net("10.2.0.0/16"), known) is None
+    assert find_overlap(net("10.1.0.0/16"), known).what == "c"
+    assert find_overlap(net("fd00::/48"), known).what == "b"
+    assert find_overlap(net("10.2.0.0/16"), known) is None
 
 
 def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
     first, second = UsedPrefix(net("10.0.0.0/24"), "one"), UsedPrefix(net("10.0.0.0/24"), "other")
     taken = Prefixes([first, second])
     taken.remove(first)
-    assert taken.meeting(net("10.0.0.0/8")) == second
+    assert taken.overlapping(net("10.0.0.0/8")) == second
     taken.remove(second)
-    assert taken.meeting(net("10.0.0.0/8")) is None
+    assert taken.overlapping(net("10.0.0.0/8")) is None
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
     ],
 )
 def test_default_routes_and_nonsense_take_nothing(text, prefix):
-    found = prefix_taken(text, "route")
+    found = parse_used_prefix(text, "route")
     assert found == (UsedPrefix(net(prefix), "route") if prefix else None)
 
 
@@ -74,8 +74,8 @@ def prefixes(*texts):
 
 def test_the_largest_around_a_prefix_is_named_and_a_neighbour_is_not():
     taken = prefixes("10.1.1.0/24", "10.1.0.0/16")
-    assert taken.meeting(net("10.1.1.128/25")).what == "10.1.0.0/16"
-    assert taken.meeting(net("10.0.0.0/16")) is None
+    assert taken.overlapping(net("10.1.1.128/25")).what == "10.1.0.0/16"
+    assert taken.overlapping(net("10.0.0.0/16")) is None
 
 
 def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
@@ -86,8 +86,8 @@ def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
     assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
     taken[1].remove(UsedPrefix(net("10.0.1.0/24"), "10.0.1.0/24"))
     assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
-    assert taken[1].meeting(net("10.0.1.128/25")) is None
-    assert taken[1].meeting(net("10.0.2.128/25")).what == "10.0.2.0/24"
+    assert taken[1].overlapping(net("10.0.1.128/25")) is None
+    assert taken[1].overlapping(net("10.0.2.128/25")).what == "10.0.2.0/24"
 
 
 def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_named():
@@ -95,4 +95,4 @@ def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_
     taken.add(UsedPrefix(net("10.0.2.0/24"), "later"))
     for text in ("10.0.0.0/24", "10.0.1.0/24"):
         taken.remove(UsedPrefix(net(text), text))
-    assert {taken.meeting(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}
+    assert {taken.overlapping(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}

@@ -12,14 +12,14 @@ from meshd.state.addresses.layout import Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.lan import MODES, OWN_MAC_MODES, ROUTED_MODES, vlan_of
 from meshd.state.networks.pools import ula48
-from meshd.state.networks.prefixes import meeting
+from meshd.state.networks.prefixes import find_overlap
 from meshd.state.networks.request import (
     KIND_OF_DRIVER,
     NetworkRequest,
     check_addable,
     plan_network,
     taken_prefixes,
-    unreadable,
+    why_unusable,
 )
 
 ID, A, B = b"N" * 16, b"A" * 16, b"B" * 16
@@ -258,7 +258,7 @@ def test_the_body_of_a_request_is_strict():
 )
 def test_taken_prefixes_say_whose_they_are(prefix, whose):
     taken = taken_prefixes(claims([BLUE, GONE]), HOSTS.values())
-    found = meeting(ipaddress.ip_network(prefix), taken)
+    found = find_overlap(ipaddress.ip_network(prefix), taken)
     assert (found and found.what) == whose
 
 
@@ -289,7 +289,7 @@ def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driv
 def test_host_access_on_ipvlan_sets_an_option_that_keeps_earlier_versions_off_the_network():
     network = plan(driver="ipvlan", subnets=("192.168.0.0/24",), host_access=True)
     assert network.options == {"mode": "l2", "ipvlan-host-access": "yes"}
-    assert unreadable(ID, network) == ""
+    assert why_unusable(ID, network) == ""
 
 
 @pytest.mark.parametrize(
@@ -346,9 +346,11 @@ def test_lans_behind_different_parents_may_have_one_subnet_and_no_other_networks
 def test_a_removed_lan_leaves_its_subnet_to_others():
     there = claims([YARD])
     taken = there.prefixes("eth7")
-    assert meeting(ipaddress.ip_network("10.44.0.0/24"), taken)
+    assert find_overlap(ipaddress.ip_network("10.44.0.0/24"), taken)
     del there[YARD.id]
-    assert not meeting(ipaddress.ip_network("10.44.0.0/24"), [*there.prefixes(), *there.prefixes("eth7")])
+    assert not find_overlap(
+        ipaddress.ip_network("10.44.0.0/24"), [*there.prefixes(), *there.prefixes("eth7")]
+    )
 
 
 def accepted(**request):
@@ -472,7 +474,7 @@ def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_sub
     ],
 )
 def test_a_peers_network_that_cannot_be_used_says_why(changed, why):
-    assert unreadable(ID, msgspec.structs.replace(BLUE.body, **changed)) == why
+    assert why_unusable(ID, msgspec.structs.replace(BLUE.body, **changed)) == why
 
 
 def test_passthru_and_ipvlan_have_the_parents_mac_and_of_these_two_modes_have_no_arp():

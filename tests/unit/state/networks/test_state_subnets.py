@@ -11,9 +11,9 @@ from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.usage import Usage
-from meshd.state.networks.lan import asked_options
+from meshd.state.networks.lan import user_options
 from meshd.state.networks.prefixes import Prefixes, UsedPrefix
-from meshd.state.networks.request import unreadable
+from meshd.state.networks.request import why_unusable
 from meshd.state.networks.subnets import check_free, lay_out, parse_subnets
 from tests.support.layout import texts
 
@@ -228,8 +228,8 @@ def test_an_overlap_names_whom_it_overlaps():
 )
 def test_an_ip_range_is_any_part_of_a_subnet(subnets, ip_range, first):
     network = plan(*subnets, ip_range=ip_range)
-    assert unreadable(ID, network) == ""
-    assert asked_options(network) == {}
+    assert why_unusable(ID, network) == ""
+    assert user_options(network) == {}
     (space,) = Layout.build(ID, network).spaces
     chosen = choose(space, all_of(space), Usage(), HOST, 0.0)
     assert tuple(str(ipaddress.ip_address(ip)) for ip in space.ips(chosen)) == first

@@ -18,7 +18,7 @@ from meshd.runtime import reports
 log = structlog.get_logger("meshd.kernel")
 
 
-class Passage:
+class ForwardingManager:
     """The reconciler's part for IP forwarding and for meshd's rules in other firewalls.
 
     Methods run in the kernel thread, except where noted.
@@ -56,14 +56,14 @@ class Passage:
     def repair(self) -> list[Named]:
         """Follow other programs' changes, and return the rules that one of them had removed."""
         self.failed, repaired, internal = False, [], None
-        with self._attempt():
+        with self._logging_errors():
             edits = self._openings.ensure("forward", wanted=self._in_use and self._may_open)
-            self._note(edits)
+            self._note_edits(edits)
             repaired += [named(chain) for chain, kind in edits if kind == "restored"]
             internal = self._openings.unfiltered_bridges() if self._in_use else set()
             self._openings.repair_queries()
             self._openings.ensure("output", wanted=self._in_use and self._may_open)
-        with self._attempt():
+        with self._logging_errors():
             repaired += self._transit.repair(internal)
         if repaired:
             self._reports.append(reports.ExtrasRepaired(repaired))
@@ -78,7 +78,7 @@ class Passage:
     def release(self) -> None:
         """Stop limiting the host's forwarding, which would get in other programs' way without the daemon."""
         if self._transit.limited:
-            with self._attempt():
+            with self._logging_errors():
                 self._transit.remove()
 
     def remove(self) -> None:
@@ -94,14 +94,14 @@ class Passage:
             yield self._reports.popleft()
 
     @contextmanager
-    def _attempt(self) -> Iterator[None]:
+    def _logging_errors(self) -> Iterator[None]:
         try:
             yield
         except KernelError as error:
             self.failed = True
             log.warning("the host's firewalls could not be updated", error=error.what, seldom=True)
 
-    def _note(self, edits: list[Edit]) -> None:
+    def _note_edits(self, edits: list[Edit]) -> None:
         self.blocked = {named(chain): error for chain, error in self._openings.blocked["forward"].items()}
         self._reports += [
             reports.ForwardAcceptsChanged(chain, kind == "added")

@@ -51,10 +51,10 @@ class _Node(Protocol):
     def wall_ms(self, now: float) -> int: ...
     def emit(self, *events: NodeEvent) -> None: ...
     def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
-    def place(self, item: Item, now: float) -> None: ...
+    def update_peer(self, item: Item, now: float) -> None: ...
 
 
-class Warden:
+class MembershipGuard:
     """The part of a Node that decides which records may enter its store, and which must leave it."""
 
     def __init__(
@@ -80,7 +80,7 @@ class Warden:
     def load(self, now: float) -> None:
         """Apply the expulsions and rolls that are on disk. Call before swim loads the member records."""
         for item in [*self._store.all(Kind.ROLL)]:
-            if self._authority.genuine(item):
+            if self._authority.is_genuine(item):
                 self._authority.note(item)
             else:  # the roll is not validly signed; earlier versions stored rolls without checking
                 self._withdraw(item, now)
@@ -107,9 +107,9 @@ class Warden:
         self._newcomers[host] = session or b""
         if len(self._newcomers) > NEWCOMERS_MAX:
             del self._newcomers[next(iter(self._newcomers))]
-        self.sponsor(host, now)
+        self.admit_if_ready(host, now)
 
-    def sponsor(self, host: HostId, now: float) -> None:
+    def admit_if_ready(self, host: HostId, now: float) -> None:
         """Admit a new host, if it has used the current ring key and its member record has arrived."""
         facts = self._store.body(Kind.MEMBER, host)
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
@@ -126,26 +126,26 @@ class Warden:
         admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
         self._node.merge(admission, None, now)
 
-    def seen(self, item: Item) -> Item:
+    def effective_member_record(self, item: Item) -> Item:
         """Return a MEMBER record as this host interprets it.
 
         A host that is expelled or not admitted counts as having left, whatever other hosts report.
         """
-        if item.id not in self._authority.expelled and item.id not in self._store.shut_out:
+        if item.id not in self._authority.expelled and item.id not in self._store.excluded_hosts:
             return item
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
 
     def _review_host(self, host: HostId, now: float) -> None:
         """Start ignoring ``host`` if it is no longer admitted, or stop ignoring it once it is admitted."""
-        record, admitted = self._store.get(Kind.MEMBER, host), self._authority.member(host)
-        if record is None or admitted == (host not in self._store.shut_out):
+        record, admitted = self._store.get(Kind.MEMBER, host), self._authority.is_member(host)
+        if record is None or admitted == (host not in self._store.excluded_hosts):
             return
         if admitted:
-            self._store.shut_out.discard(host)
-            self._node.place(self.seen(record), now)
-            self._swim.readmit(self.seen(record), now)
+            self._store.excluded_hosts.discard(host)
+            self._node.update_peer(self.effective_member_record(record), now)
+            self._swim.readmit(self.effective_member_record(record), now)
         else:
-            self._node.emit(*(Changed(change, None) for change in self._store.shut(host)))
+            self._node.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
             self._mark_left(host, now)
         self._node.emit(AdmissionChanged(host))
 
@@ -153,7 +153,7 @@ class Warden:
         if (member := self._swim.members.get(host)) is not None:
             left = member.item(Rank.LEFT)
             self._swim.observe(left, now)
-            self._node.place(left, now)
+            self._node.update_peer(left, now)
 
     def _note_expelled(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""
@@ -163,7 +163,7 @@ class Warden:
         # Notify the expelled host, so that its daemon stops unless it has been tampered with.
         self._sender.send_record_at_once(item.id, self._notice(item, body), now)
         self._sealer.expel(item.id)
-        self._ring.forget_questions()
+        self._ring.cancel_requests()
         self._mark_left(item.id, now)
 
     def _notice(self, item: Item, body: Forgotten) -> Item:
@@ -181,32 +181,32 @@ class Warden:
 
     # --- records --------------------------------------------------------------------------------------------
     @staticmethod
-    def watches(item: Item) -> bool:
-        """Return whether a record must be checked by ``judge`` and, once stored, passed to ``follow``."""
+    def must_validate(item: Item) -> bool:
+        """Return whether a record must go through ``validate`` and, once stored, through ``apply_stored``."""
         return item.kind in (Kind.MEMBER, Kind.ROLL) or carries_authority(item)
 
-    def judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
+    def validate(self, item: Item, source: HostId | None, now: float) -> Item | None:
         """Validate a newer record. Return it for storing, signed if necessary, or None to reject it."""
         body, authority = item.body, self._authority
         if isinstance(body, MemberFacts):
             return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
-        if isinstance(body, RingKeyFacts) and not self._ring.proved(
+        if isinstance(body, RingKeyFacts) and not self._ring.is_version_signed(
             item.version, body.expelled, body.signature
         ):
             # If a forged, very high version were accepted, no later ring key could replace that key.
             return self._refuse("ring key")
-        if not authority.genuine(item):
+        if not authority.is_genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
             if item.kind in ALWAYS_SIGNED:
                 return self._refuse("record")
-            item = authority.vouch(item, safe=self._gate.current)
-        if not authority.stands(item):
+            item = authority.countersign(item, safe=self._gate.current)
+        if not authority.is_valid(item):
             return self._refuse("record")
         if isinstance(body, Forgotten) and item.id == self._me and self._store.lookup(item.key) is None:
             if authority.is_notice(body) or authority.is_expulsion(item):
                 return item
-            self._dismissal.hear(item, now)
+            self._dismissal.note_record(item, now)
             return None
         return item
 
@@ -214,7 +214,7 @@ class Warden:
         self._node.counters[f"refused {what}"] += 1
         return None
 
-    def follow(self, item: Item, now: float) -> None:
+    def apply_stored(self, item: Item, now: float) -> None:
         """Apply a newly stored roll, expulsion, admission or member record to the set of admitted hosts."""
         known = len(self._authority.rolls)
         self._authority.note(item)
@@ -237,10 +237,10 @@ class Warden:
         if not authority.rolls:
             return
         self._newcomers.clear()
-        self._ring.forget_questions()
+        self._ring.cancel_requests()
         self._dismissal.cancel()
         for item in [*authority.signed_items()]:
-            if not authority.stands(item):
+            if not authority.is_valid(item):
                 # An unsigned admission does no harm, because it admits nobody.
                 needs_proof = item.kind in ALWAYS_SIGNED and item.kind != Kind.ADMISSION
                 if not at_start or needs_proof or proofs.author(item) is not None:
@@ -251,7 +251,7 @@ class Warden:
             self._review_host(item.id, now)
 
     def _withdraw(self, item: Item, now: float) -> None:
-        change = self._store.withdraw(item, self._authority.stands)
+        change = self._store.withdraw(item, self._authority.is_valid)
         self._node.emit(Changed(change, None), Withdrawn(item))
         # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
         # objects until this host has synced with them.
@@ -267,8 +267,8 @@ class Warden:
     def _revert_updates(self, item: Item, now: float) -> None:
         """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
         versions = [*self._store.history(item.key), item]
-        known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
+        known = [at for at, each in enumerate(versions) if self._authority.is_listed(each)]
         since = versions[known[-1] :] if known else versions
-        if (corrected := reverted(since, self._authority.stands, self._me)) is not None:
+        if (corrected := reverted(since, self._authority.is_valid, self._me)) is not None:
             self._node.merge(self._authority.sign(corrected), None, now)
             self._store.forget_history(item.key)
