@@ -63,7 +63,7 @@ class LoopShape(msgspec.Struct, frozen=True):
 class OffloadShape(msgspec.Struct, frozen=True):
     """The checksum offload of an interface that sends overlay packets.
 
-    ``computes`` says whether the ``nic`` or the ``kernel`` computes checksums. ``features`` lists the
+    ``computes`` says whether the ``card`` or the ``kernel`` computes checksums. ``features`` lists the
     enabled offloads, as ``ethtool -k`` names them. ``result`` is the outcome of a test: ``right``, ``wrong``
     or ``untested``. ``detail`` names the peer that was used, or says why there was no test.
     """
