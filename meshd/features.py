@@ -6,6 +6,7 @@ from typing import NamedTuple
 from meshd.addresses.feature import AddressesFeature
 from meshd.bridges.feature import BridgesFeature
 from meshd.cni.feature import CniFeature
+from meshd.conflicts.feature import ConflictsFeature
 from meshd.diagnose.doctor import Doctor
 from meshd.diagnose.feature import DiagnoseFeature
 from meshd.diagnose.targets import Context
@@ -56,6 +57,7 @@ class Features(NamedTuple):
     policy: PolicyFeature
     kubernetes: KubernetesFeature
     diagnose: DiagnoseFeature
+    conflicts: ConflictsFeature
     docker: DockerFeature
     cni: CniFeature
 
@@ -101,6 +103,7 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         Doctor(cluster, hosts.mtu_watch, monitor.local_checks),
         Context(cluster, services.service_table, served, dns.resolver, monitor.prober, judges),
     )
+    conflicts = ConflictsFeature(cluster)
     docker = DockerFeature(
         cluster,
         endpoints.ctx,
@@ -113,5 +116,5 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
     cni = CniFeature(cluster, endpoints.ctx, dns.resolver, kubernetes.enforcer)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, bridges, services, feeds, policy,
-        kubernetes, diagnose, docker, cni,
+        kubernetes, diagnose, conflicts, docker, cni,
     )  # fmt: skip

@@ -5,7 +5,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose.replaced import REPLACED, Notices
+from meshd.conflicts.replaced import REPLACED, Notices
 from meshd.dns import records as dns
 from meshd.model import Kind, Version
 from meshd.networks.networks import create_network
@@ -66,7 +66,7 @@ async def split(edit):
 
 
 async def told(host):
-    await host.features.diagnose.notices.review()
+    await host.features.conflicts.notices.review()
     return [alarm.summary for alarm in host.alarms.active() if alarm.kind is REPLACED]
 
 

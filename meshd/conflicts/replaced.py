@@ -12,7 +12,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.diagnose import describe
+from meshd.conflicts import describe
 from meshd.http.route import Call, Route
 from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
 from meshd.networks import twins

@@ -1,0 +1,1 @@
+"""Reports the edits that have lost to concurrent ones."""

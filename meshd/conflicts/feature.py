@@ -1,0 +1,30 @@
+"""Concurrent changes: tells the operator when an edit has lost."""
+
+from collections.abc import Iterator
+
+from meshd.conflicts import replaced
+from meshd.feature import Feature
+from meshd.model import Kind
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.reports import Outranked
+from meshd.state import edits
+
+
+class ConflictsFeature(Feature):
+    """Follows the records that operators edit, and reports this host's lost edits."""
+
+    routes = (replaced.ROUTE,)
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.notices = replaced.Notices(cluster)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Check each new version of an edited record."""
+        notices = self.notices
+        yield Hooks(
+            index={Kind.REPLACED: notices.load},
+            on_record=dict.fromkeys(edits.KINDS, notices.changed),
+            on_event={Outranked: lambda event: notices.check(event.item)},
+            jobs=[Job(notices.review)],
+        )
