@@ -84,18 +84,18 @@ async def _get_status(
 async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
     """List recent events, one JSON object per line."""
     if not call.switch("follow"):
-        return Response(body=b"".join(map(_line, events.recent())), content_type=NDJSON)
+        return Response(body=b"".join(map(_event_line, events.recent())), content_type=NDJSON)
     return Response(stream=_follow(events), content_type=NDJSON)
 
 
-def _line(event: Event) -> bytes:
+def _event_line(event: Event) -> bytes:
     return msgspec.json.encode(event) + b"\n"
 
 
 async def _follow(bus: EventBus) -> AsyncGenerator[bytes, None]:
     async with aclosing(bus.follow()) as events:
         async for event in events:
-            yield _line(event)
+            yield _event_line(event)
 
 
 async def _get_report(cluster: Cluster, call: Call) -> dict[str, dict[str, str]]:

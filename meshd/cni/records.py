@@ -98,13 +98,13 @@ def done(
     ``warnings`` go to stderr; an older executable skips them.
     """
     existed = [] if created else [(b"n", b"")]
-    lines = [(b"w", _line(warning).encode()) for warning in warnings]
+    lines = [(b"w", _single_line(warning).encode()) for warning in warnings]
     return _write([*existed, *map(Step.record, steps), *lines, (b"O", output)])
 
 
 def refused(code: int, what: str, hint: str) -> bytes:
     """Build an error response with a CNI error code, a message and a hint."""
-    return _write([(b"F", "\0".join((str(code), _line(what), _line(hint))).encode())])
+    return _write([(b"F", "\0".join((str(code), _single_line(what), _single_line(hint))).encode())])
 
 
 def recheck() -> bytes:
@@ -122,7 +122,7 @@ def ask_socket_owner(inodes: Iterable[int]) -> bytes:
     return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 
 
-def _line(text: str) -> str:
+def _single_line(text: str) -> str:
     return " ".join(text.replace("\0", " ").split())
 
 

@@ -51,10 +51,10 @@ def contrast(lost: Settings | None, winning: Settings | None) -> tuple[str, str]
         kept = "added or changed" if lost or winning else "added"
         return ("removed", kept) if lost is None else (kept, "removed")
     keys = [key for key in lost | winning if lost.get(key) != winning.get(key)]
-    return "; ".join(_shown(lost, keys)), "; ".join(_shown(winning, keys))
+    return "; ".join(_value_text(lost, keys)), "; ".join(_value_text(winning, keys))
 
 
-def _shown(values: Settings, keys: list[str]) -> Iterator[str]:
+def _value_text(values: Settings, keys: list[str]) -> Iterator[str]:
     for key in keys:
         value = values.get(key)
         if isinstance(value, bool):

@@ -18,20 +18,23 @@ class FairSlots(Generic[T]):
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
         self._free, self._evict = slots, evict
         # For each client: its open queries or connections with the time of their last use, oldest first.
-        self._held: dict[str, dict[T, float]] = {}
+        self._slots_by_client: dict[str, dict[T, float]] = {}
 
     def admit(self, client: str, item: T, now: float) -> bool:
         """Give a query or connection a slot, if necessary by evicting another. Return False if refused."""
         if not self._free:
-            largest = max(self._held, key=lambda each: len(self._held[each]))
-            if len(self._held.get(client, ())) + 1 >= len(self._held[largest]) and client in self._held:
+            largest = max(self._slots_by_client, key=lambda each: len(self._slots_by_client[each]))
+            if (
+                len(self._slots_by_client.get(client, ())) + 1 >= len(self._slots_by_client[largest])
+                and client in self._slots_by_client
+            ):
                 largest = client
-            oldest, since = next(iter(self._held[largest].items()))
+            oldest, since = next(iter(self._slots_by_client[largest].items()))
             if largest == client and now - since < PATIENCE_S:
                 return False
             self.release(largest, oldest)
             self._evict(oldest)
-        self._held.setdefault(client, {})[item] = now
+        self._slots_by_client.setdefault(client, {})[item] = now
         self._free -= 1
         return True
 
@@ -42,9 +45,9 @@ class FairSlots(Generic[T]):
 
     def release(self, client: str, item: T) -> bool:
         """Free the slot of a query or connection. Return False if it had no slot."""
-        if self._held.get(client, {}).pop(item, None) is None:
+        if self._slots_by_client.get(client, {}).pop(item, None) is None:
             return False
-        if not self._held[client]:
-            del self._held[client]
+        if not self._slots_by_client[client]:
+            del self._slots_by_client[client]
         self._free += 1
         return True

@@ -50,7 +50,7 @@ class UdpServer:
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}
         self._queues: dict[str, socket.socket] = {}  # each client's socket, least recently used first
         self._stopping = False
-        self._held = Counter[str]()  # the number of replies that wait for a watch, by client
+        self._pending_replies = Counter[str]()  # the number of replies that wait for a watch, by client
         self._nursery: trio.Nursery | None = None
 
     def stop(self) -> None:
@@ -169,13 +169,13 @@ class UdpServer:
 
         async def release() -> None:
             await watch.admit(reply)
-            self._held -= Counter([peer[0]])
+            self._pending_replies -= Counter([peer[0]])
             self._respond(local, peer, reply)
 
-        if self._nursery is None or self._held[peer[0]] >= HELD_MAX:
+        if self._nursery is None or self._pending_replies[peer[0]] >= HELD_MAX:
             self._refused["open-queries"] += 1
         else:
-            self._held[peer[0]] += 1
+            self._pending_replies[peer[0]] += 1
             self._nursery.start_soon(release)
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:

@@ -131,7 +131,7 @@ async def admit(writer: RecordWriter, node: Node, gossip: Gossip, clock: Clock, 
             gossip.pump()
 
 
-async def list_all(cluster: Cluster) -> Tokens:
+async def listed(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
     found, unanswered = await _ask_all(cluster, LIST, None)
     shared = ListedToken(_shared_id(cluster.node), "shared", STATES[None], "", None, None, [])

@@ -46,14 +46,14 @@ class RingFile:
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
         self._path = Path(state_dir) / "keyring"
-        self._kept = ring
+        self._saved = ring
         self._lock = trio.Lock()
 
     async def save(self, cluster: Cluster) -> None:
         """Save the keyring to disk if it has changed. Raises Unavailable."""
         async with self._lock:
             ring = cluster.node.sealer.keyring
-            if ring == self._kept:
+            if ring == self._saved:
                 return
             copy = BootCopy(Path(cluster.settings.host.run_dir), cluster.me)
             try:
@@ -61,7 +61,7 @@ class RingFile:
             except StateError as error:
                 what = error.cause
                 raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
-            self._kept = ring
+            self._saved = ring
 
     def _write(self, copy: BootCopy, text: str) -> None:
         copy.save_keyring(text)  # write the copy in run_dir first, because the write to state_dir may fail

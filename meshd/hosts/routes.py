@@ -141,7 +141,7 @@ async def _create_token(
 
 async def _list_tokens(cluster: Cluster, call: Call) -> invitations.Tokens:
     """List the join tokens, without their secrets."""
-    return await invitations.list_all(cluster)
+    return await invitations.listed(cluster)
 
 
 async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken:

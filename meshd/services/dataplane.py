@@ -32,7 +32,7 @@ class DataPlane:
         self._cluster = cluster
         self._table = table
         self.balancer = Balancer(cluster.me, table, served, cluster.networks, cluster.endpoints)
-        self._refused = resets.Refused(self.balancer.rules)
+        self._refused = resets.ResetConnections(self.balancer.rules)
         self._running = False
         self._dirty: dict[ServiceId, None] = {}
         self._changed = trio.Event()

@@ -12,7 +12,7 @@ class DnsNames:
 
     def __init__(self, table: ServiceTable) -> None:
         self._table = table
-        self._places: dict[ServiceId, list[tuple[NetworkId, bytes]]] = {}
+        self._name_keys: dict[ServiceId, list[tuple[NetworkId, bytes]]] = {}
         self._at: dict[tuple[NetworkId, bytes], ServiceId] = {}
         table.listeners.append(self._changed)
         for id_ in table:
@@ -45,9 +45,9 @@ class DnsNames:
         return "" if id_ is None else self._table[id_].name
 
     def _changed(self, id_: ServiceId) -> None:
-        for place in self._places.pop(id_, ()):
+        for place in self._name_keys.pop(id_, ()):
             if self._at.get(place) == id_:
                 del self._at[place]
         if (service := self._table.get(id_)) is not None:
-            self._places[id_] = [(service.network, ip) for ip in service.ips]
-            self._at.update(dict.fromkeys(self._places[id_], id_))
+            self._name_keys[id_] = [(service.network, ip) for ip in service.ips]
+            self._at.update(dict.fromkeys(self._name_keys[id_], id_))

@@ -92,12 +92,16 @@ class Liveness:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
-            if not self._probed and self._table.doubted():
+            if not self._probed and self._table.doubtful_backends():
                 # Creating the table runs nft, which must not delay the removal of the backends' slots.
                 await trio.lowlevel.checkpoint()
                 await self._cluster.reconciler.settled()
             self._changed = trio.Event()
-            doubted = {id_: each for id_, each in self._table.doubted().items() if self._calls(each.network)}
+            doubted = {
+                id_: each
+                for id_, each in self._table.doubtful_backends().items()
+                if self._may_have_connections(each.network)
+            }
             self._probed = {id_: self._probed.get(id_) or _Probed(due=self._round) for id_ in doubted}
             self.ruleset.put(None, {self.ruleset.key("doubted", each.mac): b"" for each in doubted.values()})
             self._report()
@@ -105,14 +109,14 @@ class Liveness:
                 await self._changed.wait()
             while not self._changed.is_set():
                 await self._probe_round(doubted)
-                await self._rest()
+                await self._sleep_until_due()
 
-    def _calls(self, network: NetworkId) -> bool:
+    def _may_have_connections(self, network: NetworkId) -> bool:
         """Return whether this host may have connections to a network's backends."""
         cluster = self._cluster
         return bool(self._served.networks.get(network) or cluster.endpoints.at(network, cluster.me))
 
-    async def _rest(self) -> None:
+    async def _sleep_until_due(self) -> None:
         """Skip the rounds in which no backend is due, unless a service changes."""
         idle = max(0, min(each.due for each in self._probed.values()) - self._round - 1)
         self._round += idle

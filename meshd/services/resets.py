@@ -96,7 +96,7 @@ def verdicts(backends: Sequence[Backend]) -> dict[bytes, Flows]:
     return {ip: each.flows_at(ip) for each in backends for ip in each.endpoint.ips}
 
 
-class Refused:
+class ResetConnections:
     """The open connections that this host answers with a reset (rules.py, the sets ``ended``)."""
 
     def __init__(self, rules: Ruleset) -> None:

@@ -120,7 +120,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
             self._decided[id_] = readiness.backends(service, network, endpoints, self._reach)
         return [*self._decided.get(id_, ())]
 
-    def doubted(self) -> dict[EndpointId, Endpoint]:
+    def doubtful_backends(self) -> dict[EndpointId, Endpoint]:
         """Return the backends that are on a failed host, or behind a broken path."""
         reach, found = self._reach, {}
         for host in reach.failed | {host for host, _ in reach.broken}:

@@ -176,7 +176,7 @@ _DECODE: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
     Suspect: _decode_suspect,
     BlockAnswer: _decode_block_answer,
 }
-"""Decoders for the messages that contain records or record bodies. All others use _simple."""
+"""Decoders for the messages that contain records or record bodies. All others use _decode_struct."""
 
 _RULES: dict[type, Callable[[Any], bool]] = {
     Suspect: lambda suspect: is_ip(suspect.facts.address),

@@ -57,10 +57,10 @@ def events(invocation: Invocation, choice: ListOptions, follow: bool) -> None:
     client = invocation.client
     found = _follow_events(client) if follow else client.lines("events", follow=0)
     for event in filter(choice.wanted, found) if follow else choice.select(found):
-        invocation.emit(event, partial(choice.write or _line, [event]))
+        invocation.emit(event, partial(choice.write or _event_line, [event]))
 
 
-def _line(found: list[Record]) -> list[str]:
+def _event_line(found: list[Record]) -> list[str]:
     return [
         f"{_time_text(event)}  {printable(event.get('kind'))}  {_details(event)}".rstrip() for event in found
     ]

@@ -126,7 +126,7 @@ def _by_default_route(wanted: AddressCriteria, held: Sequence[LocalAddress]) -> 
     """Return the address to switch to if an earlier version of meshd chose the wrong one, or else b"".
 
     Earlier versions used the default route's address even if the host had joined through another interface.
-    Later versions also store the interface (``wanted.card``), so their choice is left alone.
+    Later versions also store the interface (``wanted.nic``), so their choice is left alone.
     """
     if wanted.bind or wanted.nic:
         return b""

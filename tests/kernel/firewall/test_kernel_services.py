@@ -28,7 +28,7 @@ from meshd.plan.view import View
 from meshd.services.balancer import Balancer
 from meshd.services.liveness import Liveness, probe_frame
 from meshd.services.ports.rules import HALF_CLOSED_S, Tables
-from meshd.services.resets import Refused
+from meshd.services.resets import ResetConnections
 from meshd.services.table import ServiceTable
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.pathcheck import limit_of
@@ -245,7 +245,7 @@ def test_connections_to_a_backend_that_is_gone_are_reset(lab):
     with ExitStack() as stack:
         opened = [stack.enter_context(connect(*way)) for way in ways_from_second_host(lab)]
         found = host.call(host.kernel.redirected_tcp, {*packed(*BACKEND)})
-        Refused(host.balancer.rules).add(found, 0.0)
+        ResetConnections(host.balancer.rules).add(found, 0.0)
         host.write(host.balancer.rules)
         host.call(host.kernel.forget_tcp, found)
         for connection in opened:

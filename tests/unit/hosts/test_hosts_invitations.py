@@ -160,14 +160,14 @@ async def test_a_revoked_token_is_listed_so_and_refused_also_to_a_host_that_it_a
     token, other = await invite(host, expires_s=60), await invite(host, once=True)
     await present(host, token)
     assert (await invitations.revoke(host, token_key(token).hex()[:8])).joined == [A.hex()[:8]]
-    listed = {each.kind: each.state for each in (await invitations.list_all(host)).tokens}
+    listed = {each.kind: each.state for each in (await invitations.listed(host)).tokens}
     assert listed == {"shared": "valid", "expiring": "revoked", "once": "valid"}
     assert [await present(host, each) for each in (token, other)] == [Answer.REVOKED, JOINED]
 
 
 async def test_the_shared_token_and_an_unknown_one_are_not_revoked(host):
     with pytest.raises(Conflict) as refused:
-        await invitations.revoke(host, (await invitations.list_all(host)).tokens[0].id)
+        await invitations.revoke(host, (await invitations.listed(host)).tokens[0].id)
     assert refused.value.hint.endswith("meshctl key rotate")
     with pytest.raises(NotFound):
         await invitations.revoke(host, "00000000")
@@ -179,6 +179,6 @@ async def test_a_host_that_does_not_answer_is_named_since_it_may_have_the_token(
 
     host, _ = keyed(tmp_path, 2)
     host.peers.streams = SimpleNamespace(query=unreachable)
-    assert (await invitations.list_all(host)).unanswered == ["host2"]
+    assert (await invitations.listed(host)).unanswered == ["host2"]
     with pytest.raises(Unavailable, match="no answer from host2"):
         await invitations.revoke(host, "00000000")
