@@ -23,7 +23,7 @@ from tests.lab.labtools import Attached, switch
 from tests.support.lab_services import PUBLISHED, Site, br_netfilter_modes, set_br_netfilter
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 NETWORKS = {"plain": (), "encrypted": ("--encrypted",), "hosted": ("--host-access",)}
 WIDE, NARROW = 1500, 1400
