@@ -101,7 +101,7 @@ class DiskWriter:
         """Write queued journal entries until cancelled.
 
         ``everything`` returns all records, for the snapshot that replaces a long journal. On exit, this
-        method wakes all tasks that wait in ``commit``, because they cannot be cancelled (Cluster.commit).
+        method wakes all tasks that wait in ``commit``, because they cannot be cancelled (writer.py).
         """
         try:
             while True:

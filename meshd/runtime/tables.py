@@ -32,8 +32,8 @@ HOSTS_NAMED = 5
 class Tables(ABC):
     """The records, and the lookup tables that are derived from them (livetables.py).
 
-    No method changes anything. Features only read the attributes, with two exceptions: they reserve addresses
-    in ``usage``, and note in ``grants`` which grants are confirmed or provisional.
+    Features only read the tables, except that address allocation reserves addresses in ``usage``, and adds
+    to ``grants`` the grants that it is writing or has confirmed.
     """
 
     def __init__(self, me: HostId, boot_id: str, mark: str, store: Store) -> None:

@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
-from meshd.api.status import status as status_of
+from meshd.api import status as api_status
 from meshd.bridges import views as bridge_views
 from meshd.bridges.bridges import BridgeState
 from meshd.bridges.ports import AddedPort
@@ -26,6 +26,11 @@ from meshd.wire.keys import cluster_secret
 from tests.support.cluster import BOOT, RING
 from tests.support.world import World, attach
 from tests.unit.diagnose.asking import ranked
+
+
+def status_of(host):
+    api = host.api
+    return api_status.status(host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer)
 
 
 def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself_is_not():
@@ -51,19 +56,9 @@ async def test_a_networks_heirs_are_those_who_are_still_there():
 def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
     (host,) = World().hosts
     for kind in ("missing", "stale"):
-        assert status_of(
-            host,
-            host.features.hosts.mtu_watch,
-            host.features.hosts.offload,
-            host.features.services.service_table,
-        ).kernel.in_sync
+        assert status_of(host).kernel.in_sync
         host.reconciler.found[kind] = ["a row"]
-        assert not status_of(
-            host,
-            host.features.hosts.mtu_watch,
-            host.features.hosts.offload,
-            host.features.services.service_table,
-        ).kernel.in_sync
+        assert not status_of(host).kernel.in_sync
         host.reconciler.found[kind] = []
 
 
@@ -110,11 +105,7 @@ def test_status_counts_each_thing_in_its_own_field():
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
         one.lag.note(one.clock.now(), lag_s)
-    found = shown(
-        status_of(
-            one, one.features.hosts.mtu_watch, one.features.hosts.offload, one.features.services.service_table
-        )
-    )
+    found = shown(status_of(one))
     assert found == found | {
         "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"], "join_refusal": None,
         "kernel": {"in_sync": False, "missing": 1, "stale": 2}, "loop": {"lag_ms": 1.5, "lag_worst_ms": 250},
@@ -360,7 +351,5 @@ def test_a_host_that_is_only_suspected_has_not_failed():
     db = views.EndpointView(one, one.features.dns.resolver).show(
         b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0")
     )
-    counts = status_of(
-        one, one.features.hosts.mtu_watch, one.features.hosts.offload, one.features.services.service_table
-    ).cluster
+    counts = status_of(one).cluster
     assert (db.state, counts.alive, counts.suspect, counts.failed) == ("up", 1, 1, 0)

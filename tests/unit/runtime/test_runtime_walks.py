@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from meshd.api.status import status as status_of
+from meshd.api import status as api_status
 from meshd.endpoints import hostaccess, limits, publish, views
 from meshd.endpoints.adopt import without_attachment
 from meshd.endpoints.detach import detach
@@ -29,6 +29,11 @@ from tests.support.world import World, attach
 pytestmark = pytest.mark.slow
 
 AWAY = b"away" * 4
+
+
+def status_of(host):
+    api = host.api
+    return api_status.status(host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer)
 
 
 class Counting(dict):
@@ -90,9 +95,7 @@ async def attaching(host, network):
 async def showing(host, network):
     network_views.all_networks(host)
     network_views.named_network(host, "blue")
-    status_of(
-        host, host.features.hosts.mtu_watch, host.features.hosts.offload, host.features.services.service_table
-    )
+    status_of(host)
 
 
 async def listing_a_namespace(host, network):
