@@ -114,7 +114,7 @@ def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored
     nfts.use(monkeypatch, loader)
     netns.run("nft", "-f", "-", input=saved)
     # The tables that drop packets must be right even before the daemon starts.
-    assert netns.call(start().held) == examples(SETS)
+    assert netns.call(start().read_elements) == examples(SETS)
     assert netns.call(start().sibling(POLICY.name, POLICY.sets).read_elements) == examples(POLICY.sets)
     converge(netns, start())
     assert_exact(netns, start())
@@ -127,7 +127,7 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
     nfts.use(monkeypatch, release)
     monkeypatch.setattr(Firewall, "_rewrite_wrong_sets", lambda *_: None)
     netns.call(start().set, TEXT, examples(SETS))
-    assert netns.call(start().held) == examples(SETS)
+    assert netns.call(start().read_elements) == examples(SETS)
     # Also fill the sets that rules fill, because their elements are carried over when the rules change.
     filled = {name: spec._replace(learned=False) for name, spec in POLICY.sets.items()}
     policy = start().sibling(POLICY.name, filled)
