@@ -46,7 +46,6 @@ class Reflector(Generic[T]):
         self._wake = wake
         self._version = ""  # where the next watch starts; empty if the collection must be listed first
         self.versions: dict[Key, str] = {}  # the resourceVersion of each object
-        self.listed = False  # whether the copy has ever been complete
         self.problem = "waiting for the API server"  # why the copy may be out of date, or ""
         self.current_at = 0.0  # while there is a problem: when the copy was last known to be current
 
@@ -91,8 +90,6 @@ class Reflector(Generic[T]):
             self._change(key, None)
         for key, each in found.items():
             self._change(key, each)
-        self.listed, self.current_at = True, trio.current_time()
-        self._wake()
         log.info("kubernetes.listed", path=self._path, objects=len(found))
 
     def _on_event(self, event: Event) -> None:

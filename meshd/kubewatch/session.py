@@ -1,6 +1,7 @@
 """Serves one connection of the daemon (meshd/kubernetes/protocol.py), and follows the API meanwhile."""
 
 import contextlib
+import math
 from collections.abc import AsyncGenerator
 from typing import Any
 from urllib.parse import quote
@@ -31,6 +32,7 @@ class Session:
         self._stream = stream
         self._news = trio.Event()
         self._answers: list[protocol.Answer] = []
+        self._outdated_since: float | None = None  # None before the first rules; infinite while current
         self._evaluator = evaluator = Evaluator()
         self._policies = Reflector(
             api, f"{NETWORKING}/networkpolicies", objects.NetworkPolicy, evaluator.put_policy, self._wake
@@ -85,11 +87,14 @@ class Session:
         with contextlib.suppress(trio.BrokenResourceError):  # ``run`` notices it too
             while True:
                 self._news = trio.Event()
-                # Rules from only some of the collections would cut pods off, or leave them open.
-                update = self._evaluator.update() if self._listed() else None
-                messages: list[protocol.FromWatcher] = [*([update] if update else ()), *self._answers]
+                # A mix of current and outdated collections could open a pod that the API never had open, for
+                # example if its new labels arrive without its new policy. So keep the last rules meanwhile.
+                problem = self._problem()
+                update = None if problem else self._evaluator.update()
+                messages: list[protocol.FromWatcher] = [update] if update else []
+                messages += (protocol.Answer(each.request, each.problem or problem) for each in self._answers)
                 self._answers.clear()
-                contact = self._contact()
+                contact = protocol.Contact(self._age_s(), problem)
                 if contact.problem != told_problem or trio.current_time() >= contact_due:
                     told_problem, contact_due = contact.problem, trio.current_time() + protocol.CONTACT_S
                     messages.append(contact)
@@ -98,15 +103,19 @@ class Session:
                 with trio.move_on_at(contact_due):
                     await self._news.wait()
 
-    def _listed(self) -> bool:
-        return all(each.listed for each in self._reflectors)
+    def _problem(self) -> str:
+        return next((each.problem for each in self._reflectors if each.problem), "")
 
-    def _contact(self) -> protocol.Contact:
-        behind = [each for each in self._reflectors if each.problem]
+    def _age_s(self) -> float | None:
+        """Return how long ago the rules that were sent were last known to be current."""
+        behind = [each.current_at for each in self._reflectors if each.problem]
         if not behind:
-            return protocol.Contact(0.0)
-        age_s = trio.current_time() - min(each.current_at for each in behind)
-        return protocol.Contact(age_s if self._listed() else None, behind[0].problem)
+            self._outdated_since = math.inf
+            return 0.0
+        if self._outdated_since is None:
+            return None
+        self._outdated_since = min(self._outdated_since, *behind)
+        return trio.current_time() - self._outdated_since
 
     async def _answer(self, track: protocol.Track) -> None:
         """Answer once the pod's rules are known. kubelet may hear of a pod before our own watch does."""
@@ -120,7 +129,7 @@ class Session:
 
     async def _why_unknown(self, track: protocol.Track) -> str:
         """Return why a new pod's rules are not known yet, or ""."""
-        if problem := self._contact().problem:
+        if problem := self._problem():
             return problem
         if not self._evaluator.knows(full_name(track.name, track.namespace), track.uid):
             return f"the API server has no pod {track.namespace}/{track.name} with the UID {track.uid}"

@@ -244,6 +244,25 @@ async def test_an_outage_keeps_the_rules_and_is_retried_with_back_off(server, wa
         assert (daemon.contact, len(daemon.of(Update))) == (Contact(0.0), 1)
 
 
+async def test_new_labels_wait_until_the_policies_are_current_too(server, watching, autojump_clock):
+    server.put("networkpolicies", policy("x", "old", podSelector={"matchLabels": {"app": "old"}}))
+    server.put("pods", {"metadata": {"namespace": "x", "name": "own", "labels": {"app": "old"}}})
+    async with watching() as daemon:
+        server.fault = lambda name, query: refuse(name, query) if name == "networkpolicies" else None
+        server.end_watch("networkpolicies", 410)
+        server.put("networkpolicies", policy("x", "new", podSelector={"matchLabels": {"app": "new"}}))
+        await trio.sleep(2)
+        server.put("pods", {"metadata": {"namespace": "x", "name": "own", "labels": {"app": "new"}}})
+        await trio.sleep(100)
+        server.fault = lambda name, query: refuse(name, query) if name == "namespaces" else None
+        server.end_watch("namespaces", 410)
+        await trio.sleep(30)
+        assert daemon.contact.age_s > 120, "the rules are as old as the first of the overlapping faults"
+        server.fault = lambda *_: None
+        await trio.sleep(reflector.BACKOFF_MAX_S + 1)
+    assert [each.pods["own.x.pod"].policies for each in daemon.of(Update)] == [("x/old",), ("x/new",)]
+
+
 async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks(server, watching, autojump_clock):
     faults = iter([httpx.Response(429, headers={"Retry-After": "40"})])
     server.fault = lambda name, query: next(faults, None) if name == "pods" and "watch" in query else None
