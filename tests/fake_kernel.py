@@ -96,7 +96,10 @@ class FakeBarrier:
     def extend(self, links, changed, *, has_rules):
         pass
 
-    def repair(self, links, *, has_rules, deletions):
+    def expendable(self, *, keep_pods):
+        return self.inherited
+
+    def repair(self, links, *, has_rules, deletions, keep_pods):
         return []
 
     def findings(self, links):

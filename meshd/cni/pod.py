@@ -22,6 +22,8 @@ async def admitted(
     Raises Unavailable if the pod's rules are unknown, and CniRefusal if they cannot be enforced.
     """
     pod = Pod(*(args.get(f"K8S_POD_{field}", "") for field in ("NAMESPACE", "NAME", "UID")))
+    if pod.namespace:
+        enforcer.resume_if_set_up()
     if not is_kubernetes(network):
         if all(pod) and wanted.request.ifname == pods.PRIMARY_IFNAME and enforcer.enforcing:
             what = f"this node enforces NetworkPolicy, but {network.name} was created without --kubernetes"

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from meshd import shell
-from meshd.errors import KernelError, StateError, Unavailable
+from meshd.errors import Conflict, KernelError, StateError, Unavailable
 from meshd.kubernetes import labels, protocol
 from meshd.kubernetes.link import Link
 from meshd.kubernetes.pods import Pods
@@ -22,12 +22,15 @@ from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.kubernetes import is_kubernetes
-from meshd.state.pods import full_name
+from meshd.state.pods import full_name, is_primary
 from meshd.storage import files
 
 log = structlog.get_logger("meshd.kubernetes")
 
 MARKER = "kubernetes-policy"  # enforcement is on while state_dir has this file
+OFF_MARKER = (
+    "kubernetes-policy-off"  # enforcement was switched off, so the watcher's socket must not resume it
+)
 NO_BRIDGE_NETFILTER = "the kernel module br_netfilter is not loaded"
 LOAD_MODULE = shell.command("modprobe", "br_netfilter")
 TEND_S = 5.0
@@ -48,9 +51,8 @@ class PodEnforcer:
         self._cluster = cluster
         self.tables = PodTables(self._attaching)
         self.pods: Pods | None = None  # None while enforcement is off
-        self.confirmed_at: float | None = (
-            None  # the Unix time at which the rules were last known to be current
-        )
+        # The Unix time at which the rules were last known to be current.
+        self.confirmed_at: float | None = None
         self.since = 0.0  # the monotonic time at which enforcement was switched on, or the daemon started
         self.link = self._new_link()
         self._contact = Contact(None)
@@ -84,9 +86,20 @@ class PodEnforcer:
         if self._marker.exists() or self._saved.path.exists():
             self._start()
 
+    def resume_if_set_up(self) -> None:
+        """Resume enforcement if the watcher is set up, although this host has lost its state directory."""
+        if self.pods is not None or self._switching.locked() or self._obstacle():
+            return
+        if self.link.path.exists() and not self._marker.with_name(OFF_MARKER).exists():
+            log.info("enforcing NetworkPolicy, because the watcher is set up")
+            self._start()
+
     async def switch(self, *, on: bool) -> None:
-        """Switch enforcement on or off, also for later boots. Raises Unavailable or KernelError."""
+        """Switch enforcement on or off, also for later boots. Raises Conflict, Unavailable or KernelError."""
         async with self._switching:
+            if on and (obstacle := self._obstacle()):
+                what = f"NetworkPolicy cannot be enforced: {obstacle}; enforcement was not switched on"
+                raise Conflict(what, "run the pods on a network created with --kubernetes")
             self._cluster.check_bridge_netfilter()
             if on and not self._cluster.bridge_netfilter:
                 what = f"NetworkPolicy cannot be enforced: {NO_BRIDGE_NETFILTER}; nothing was changed"
@@ -97,6 +110,7 @@ class PodEnforcer:
                     self._start()
                 elif not on:
                     self._stop()
+                    await self._remove_labels()
         await self._cluster.reconciler.settled()
         if not on and self.tables.error is not None:
             raise self.tables.error
@@ -144,6 +158,24 @@ class PodEnforcer:
             for endpoint in self._cluster.endpoints.on(id_):
                 self.endpoint_changed(endpoint)
 
+    def _obstacle(self) -> str:
+        """Return why this node's pods are beyond the reach of the rules, or ""."""
+        cluster = self._cluster
+        if not any(is_kubernetes(each) and not each.removing for each in cluster.networks.values()):
+            return "there is no pod network"
+        for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me)):
+            network = cluster.networks.get(endpoint.network)
+            if network and is_primary(endpoint) and not is_kubernetes(network):
+                return f"{endpoint.name} runs on the ordinary network {network.name}"
+        return ""
+
+    async def _remove_labels(self) -> None:
+        """Remove the labels that endpoints have copied from their pods, as nothing updates them any more."""
+        cluster = self._cluster
+        for id_ in [id_ for id_, each in cluster.attachments.items() if each.pod_labels]:
+            if endpoint := cluster.endpoints.get(id_):
+                await labels.relabel(cluster, cluster.writer, cluster.locks, id_, LocalPod(endpoint.pod_uid))
+
     @cached_property
     def _saved(self) -> SavedRules:
         return SavedRules(Path(self._cluster.settings.host.run_dir), self._snapshot)
@@ -168,12 +200,12 @@ class PodEnforcer:
 
     async def _mark(self, *, on: bool) -> None:
         def write() -> None:
-            if on:
-                files.write(self._marker, "")
-            else:
-                with files.as_state_errors(self._marker):
-                    self._marker.unlink(missing_ok=True)
-                    files.sync_dir(self._marker.parent)
+            off = self._marker.with_name(OFF_MARKER)
+            new, old = (self._marker, off) if on else (off, self._marker)
+            files.write(new, "")
+            with files.as_state_errors(old):
+                old.unlink(missing_ok=True)
+                files.sync_dir(old.parent)
 
         try:
             await trio.to_thread.run_sync(write)
@@ -192,6 +224,7 @@ class PodEnforcer:
                 self.confirmed_at = entry.at
         for network in self._cluster.networks:
             self.network_changed(network)
+        self.tables.pending = pods.rules is None
         pods.on_interface = self._interface_changed
         self._saved.rewrite()
         self._relabel_soon(pods.local())
@@ -202,6 +235,7 @@ class PodEnforcer:
         self._running.cancel()
         (self.pods or Pods(self.tables)).clear()
         self.pods, self.confirmed_at, self._contact, self._networks = None, None, Contact(None), set()
+        self.tables.pending = False
         self._saved.delete()
 
     async def _run(self, pods: Pods, scope: trio.CancelScope) -> None:
@@ -259,6 +293,7 @@ class PodEnforcer:
             return
         if isinstance(message, Update):
             self._relabel_soon(self.pods.apply(message))
+            self.tables.pending = False
             self._saved.append(message)
             if not message.full:
                 return

@@ -33,7 +33,7 @@ class KubernetesFeature(Feature):
                 Kind.ATTACHMENT: lambda change: enforcer.endpoint_changed(change.key.id),
                 Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
             },
-            jobs=[Job(partial(health.update_alarms, cluster, enforcer))],
+            jobs=[Job(enforcer.resume_if_set_up), Job(partial(health.update_alarms, cluster, enforcer))],
             queries=[QUERY.answered_by(self.verdicts.answer)],
             checks=[partial(health.findings, cluster, cluster.alarms, enforcer)],
         )

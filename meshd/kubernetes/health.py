@@ -10,6 +10,7 @@ from meshd.alarms import AlarmKind
 from meshd.kubernetes import labels
 from meshd.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, PodEnforcer
 from meshd.model import text_first
+from meshd.plan.recovered import is_recovered
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import OK, WARN, Finding
@@ -93,7 +94,7 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             stale = STALE(summary, "restore this node's access to the API server")
     cluster.alarms.update(STALE, stale)
     faults |= _faults(cluster, enforcer)
-    for subject in ("kernel", "module", "unknown", "labels"):
+    for subject in ("kernel", "module", "unknown", "nameless", "labels"):
         if subject in faults:
             summary, hint, remedy = faults[subject]
             cluster.alarms.report(FAULTY(summary, hint, remedy=remedy, subject=subject))
@@ -115,6 +116,18 @@ def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tupl
             f"the API server does not know these pods, so they are cut off: {text_first(unknown, NAMED_MAX)}"
         )
         yield "unknown", (summary, "stop their containers, if kubelet does not", "")
+    nameless = sorted(
+        endpoint.name
+        for id_ in pods.others()
+        if (endpoint := cluster.endpoints.get(id_)) and (attachment := cluster.attachments.get(id_))
+        if attachment.owner.startswith("cni/") or is_recovered(attachment)
+    )
+    if nameless:
+        summary = (
+            "no NetworkPolicy applies to these endpoints, because meshd does not know which pods they are: "
+            f"{text_first(nameless, NAMED_MAX)}"
+        )
+        yield "nameless", (summary, "delete the pods with their addresses, so that they are recreated", "")
     incomplete = [
         f"{key} ({text_first(omitted, NAMED_MAX)})"
         for key, entry in sorted(running.items())

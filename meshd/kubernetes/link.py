@@ -27,7 +27,7 @@ class Link:
         self, path: Path, wanted: Callable[[], Iterable[str]], receive: Callable[[Update | Contact], None]
     ) -> None:
         self.problem = NOT_RUNNING  # why there is no connection; empty while the watcher is answering
-        self._path = path
+        self.path = path
         self._wanted = wanted
         self._receive = receive
         self._outbox: trio.MemorySendChannel[FromDaemon] | None = None
@@ -78,11 +78,11 @@ class Link:
     async def _session(self) -> str:
         """Serve one connection, and return why it has ended."""
         try:
-            stream = await trio.open_unix_socket(self._path)
+            stream = await trio.open_unix_socket(self.path)
         except (FileNotFoundError, ConnectionRefusedError):
             return NOT_RUNNING
         except OSError as error:
-            return f"cannot connect to {self._path}: {error.strerror}"
+            return f"cannot connect to {self.path}: {error.strerror}"
         self._outbox, outbox = trio.open_memory_channel[FromDaemon](math.inf)
         self._tracked = set(self._wanted())
         self._outbox.send_nowait(Hello(protocol.VERSION, tuple(sorted(self._tracked))))

@@ -59,6 +59,12 @@ class Pods:
         """Return the bridge ports in ``interfaces`` that stay there only as long as their device exists."""
         return self.interfaces.keys() - self._ports.values()
 
+    def others(self) -> list[EndpointId]:
+        """Return the local endpoints that are neither known pods nor the node's own."""
+        return [
+            id_ for id_, port in self._ports.items() if port not in self.interfaces and port not in self._node
+        ]
+
     def remote(self, ip: bytes) -> Remote:
         """Identify the owner of an address. An address that two records claim gets neither pod's rights."""
         if self.rules is None or len(self._holders[ip]) != 1:

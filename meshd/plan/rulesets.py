@@ -68,6 +68,7 @@ class Ruleset:
         self.on_attach = on_attach
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone
+        self.pending = False  # the elements are not known yet, so the barrier must keep what it has found
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
         self.revision = 0  # incremented whenever the wanted set elements may have changed
         self.on_change: Callable[[], None] = lambda: None  # notifies the reconciler, which sets this callback

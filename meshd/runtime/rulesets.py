@@ -48,6 +48,10 @@ class Rulesets:
         """Return whether the rules on which the policy barrier depends were written without an error."""
         return all(each.error is None for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
 
+    def pods_pending(self) -> bool:
+        """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""
+        return any(each.pending for each in self._tables)
+
     def has_inherited(self) -> bool:
         """Return whether nftables sets hold elements from before the daemon's restart that await review.
 

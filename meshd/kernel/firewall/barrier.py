@@ -37,6 +37,10 @@ class Barrier:
         """Whether any endpoint is behind the barrier."""
         return bool(self._guarded or self.inherited)
 
+    def expendable(self, *, keep_pods: bool) -> set[GuardedDirection]:
+        """Return the inherited endpoints whose filters may go. ``keep_pods`` exempts NetworkPolicy's."""
+        return {each for each in self.inherited if not (keep_pods and each.pod)}
+
     def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
         """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
         lifted = False
@@ -76,7 +80,9 @@ class Barrier:
             self._installed = {slot: each for slot, each in self._installed.items() if slot.device != port}
             tcfilters.delete_qdiscs(self._netlink, self._indices([port]).values())
 
-    def repair(self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool) -> list[Named]:
+    def repair(
+        self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool, keep_pods: bool = False
+    ) -> list[Named]:
         """Undo other programs' changes, and return the repaired filters. Raises KernelError.
 
         If ``deletions`` is true, also delete the unwanted filters that the daemon's previous run left.
@@ -92,7 +98,7 @@ class Barrier:
                 True,
             )
         if deletions:
-            self.inherited = set()
+            self.inherited -= self.expendable(keep_pods=keep_pods)
         damaged = [slot for slot, program in before.items() if self._installed.get(slot) != program]
         self._converge(links)
         return [_named(slot) for slot in damaged if slot in self._installed]

@@ -101,7 +101,7 @@ class KernelWriter:
             has_barrier=barrier.in_use,
             deletions_withheld=cache.deletions_withheld
             or self._rulesets.has_inherited()
-            or bool(barrier.inherited),
+            or bool(barrier.expendable(keep_pods=self._rulesets.pods_pending())),
         )
 
     # --- changes and repairs --------------------------------------------------------------------------------
@@ -166,7 +166,9 @@ class KernelWriter:
         unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
         links, has_rules = cache.have.links, self._rulesets.marks_packets()
-        result.repaired_extras += self._barrier.repair(links, has_rules=has_rules, deletions=deletions)
+        result.repaired_extras += self._barrier.repair(
+            links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
+        )
         result.cut_off = [name for name in unrecorded if name not in links]
         self._enable_forwarding(view, view.networks.keys())
         self.repair_firewalls(now)

@@ -13,6 +13,7 @@ helps where the kernel finds the source in the routing table ``local``: on an en
 host's own address under br_netfilter. blocked.py reports those cases.
 """
 
+import itertools
 from collections.abc import Iterator
 
 import trio
@@ -20,7 +21,7 @@ import trio
 from meshd.kernel.firewall import foreign
 from meshd.kernel.host import brnetfilter
 from meshd.model import NetworkId
-from meshd.plan import barrier, names
+from meshd.plan import barrier, clamp, names
 from meshd.plan.elements import Elements, SetSpec
 from meshd.plan.host import verdicts
 from meshd.plan.names import ACCESS_BITS, ACCESS_MARKS
@@ -36,6 +37,10 @@ _SETS = {
     "devices": SetSpec("inet", ("fib saddr oifname",)),  # the host's own devices on the networks
     "marks": SetSpec("inet", ("ifname", "mark"), ("mark",)),  # adds a bridge's bits to a mark
 }
+# The marks that meshd's other rules may have given a packet by then.
+_EARLIER_MARKS = [
+    *map(sum, itertools.product((0, barrier.JUDGED_OUT), (0, barrier.POD_REPLY), (0, clamp.STAYS_BRIDGED)))
+]
 _CHAINS = f"""\
 	chain m_before {{
 		type filter hook prerouting priority raw - 2; policy accept;
@@ -126,12 +131,7 @@ class HostAccess:
             for id_, mark in marks.items():
                 bridge = names.bridge(id_)
                 found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
-                for before in (
-                    0,
-                    barrier.JUDGED_OUT,
-                    barrier.POD_REPLY,
-                    barrier.JUDGED_OUT | barrier.POD_REPLY,
-                ):
+                for before in _EARLIER_MARKS:
                     found[rules.key("marks", bridge, before)] = rules.value("marks", before | mark)
             rules.put("networks", found)
             await cluster.reconciler.settled()  # the routes need the bridges

@@ -15,6 +15,7 @@ from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.housekeeping import REST_AT_MOST_S
 from meshd.kernel.host import brnetfilter
+from meshd.kubernetes import saved
 from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, NamedPort, PeerPod, Policy, Port, Rule
 from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
@@ -255,6 +256,22 @@ def test_isolated_pods_stay_closed_without_their_rules_and_a_restart_needs_no_wa
     watcher.start()
     subprocess.run(one.argv("nft", "-f", "-"), input=proxy * ("flush" in command), text=True, check=True)
     settle(site.lab)
+
+
+@pytest.mark.long
+def test_the_barrier_stays_while_neither_the_saved_rules_nor_the_watcher_are_there(site):
+    one, watcher = site.lab.hosts[0], site.watchers[0]
+    site.enforce(near=CLOSED)
+    watcher.stop()
+    one.kill()
+    (one.dir / "run" / saved.FILE).write_text("garbage\n")
+    one.start()
+    raised(one, "no NetworkPolicy rules yet")
+    one.run("nft", "delete table inet meshd_podpolicy; delete table bridge meshd_podpolicy")
+    reached = site.reaches("client", "near", kind=UDP)
+    watcher.start()
+    assert not reached
+    wait_for("the rules return", SETTLE_S, lambda: state(one)["isolated"])
 
 
 @pytest.mark.long

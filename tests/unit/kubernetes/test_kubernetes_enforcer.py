@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.kubernetes import health, link, saved
-from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.kubernetes.enforcer import OFF_MARKER, PodEnforcer
 from meshd.kubernetes.protocol import Block, LocalPod, PeerPod, Policy, Port, Rule, Untrack
 from meshd.plan.elements import Usage
 from meshd.policy.chains import DENIED_S
@@ -133,6 +133,7 @@ async def test_damaged_rules_leave_the_kernel_alone_and_only_the_switch_ends_enf
     (restarted := PodEnforcer(node.cluster)).at_start()
     assert restarted.enforcing
     assert not restarted.tables.active
+    assert restarted.tables.pending
     await node.ok("DELETE", "kubernetes/policy")
     assert not node.enforcer.tables.wanted()
     (restarted := PodEnforcer(node.cluster)).at_start()
@@ -190,3 +191,45 @@ async def test_policy_denied_names_the_policy_until_it_allows_the_flow(node):
     assert flow["network_policies"] == ["shop/front"]
     await node.update(peers={APP: PeerPod("5", ("front",))})
     assert not (await node.ok("GET", "policy/denied"))["flows"]
+
+
+async def test_enforcement_is_refused_while_it_would_miss_the_pods(node):
+    assert "no pod network" in (await PolicySite().refused("PUT", "kubernetes/policy"))["what"]
+    await node.ok("DELETE", "kubernetes/policy")
+    await made(node.cluster, "plain", subnet="10.2.0.0/24")
+    await node.add(network="plain")
+    assert "ordinary network plain" in (await node.refused("PUT", "kubernetes/policy"))["what"]
+    assert not node.enforcer.enforcing
+
+
+async def test_a_node_that_lost_its_state_resumes_before_the_first_pod_unless_it_was_switched_off(node):
+    await node.ok("DELETE", "kubernetes/policy")
+    node.enforcer.resume_if_set_up()
+    assert not node.enforcer.enforcing
+    (node.folder / OFF_MARKER).unlink()
+    await node.add()
+    assert health.state(node.enforcer).isolated == 1
+
+
+async def test_a_container_that_is_no_known_pod_raises_an_alarm(node):
+    await node.add()
+    await node.run("tool")
+    health.update_alarms(node.cluster, node.enforcer)
+    assert not node.cluster.alarms.is_active(health.FAULTY, "nameless")
+    await Runtime(node.cluster, node.folder).call("ADD", container="sandbox")
+    health.update_alarms(node.cluster, node.enforcer)
+    assert "which pods they are: sandbox;" in node.cluster.alarms[f"{health.FAULTY.code} nameless"]
+
+
+async def test_a_service_selects_a_pod_by_its_labels_until_enforcement_ends(node):
+    async def backends():
+        return [each["endpoint"] for each in (await node.ok("GET", "services/front"))["backends"]]
+
+    await node.add()
+    await node.ok(
+        "POST", "services", {"network": "blue", "name": "front", "ports": ["80"], "selector": ["app=web"]}
+    )
+    assert await backends() == [WEB]
+    await node.ok("DELETE", "kubernetes/policy")
+    assert node.pod().labels == ("io.kubernetes.pod.namespace=shop",)
+    assert await backends() == []
