@@ -14,7 +14,7 @@ host's own address under br_netfilter. blocked.py reports those cases.
 """
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 
 import trio
 
@@ -120,8 +120,8 @@ class HostAccess:
         }
 
     def _wanted(self) -> dict[NetworkId, int]:
-        plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
-        return zones(plain, ACCESS_MARKS) if self._needed else {}
+        plain = {id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_])}
+        return assign_marks(self._marks, plain) if self._needed else {}
 
     async def _update(self) -> None:
         cluster, rules = self._cluster, self.ruleset
@@ -141,6 +141,12 @@ class HostAccess:
                 cluster.kernel.route_back, routes, ours, names.ACCESS_MASK
             )
             self._marks = marks
+
+
+def assign_marks(marks: Mapping[NetworkId, int], networks: Set[NetworkId]) -> dict[NetworkId, int]:
+    """Give the networks that have no mark the free ones. A network in use never loses its mark to another."""
+    kept = {id_: mark for id_, mark in marks.items() if id_ in networks}
+    return kept | zones(networks - kept.keys(), [mark for mark in ACCESS_MARKS if mark not in kept.values()])
 
 
 def _uses_mark(firewalls: foreign.Firewalls) -> bool:
