@@ -268,7 +268,7 @@ async def test_an_event_that_a_handler_causes_waits_for_those_before_it():
 
 async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock, monkeypatch):
     """A datagram that is too large stays so, and an ICMP error costs nothing but its read."""
-    node, handled, filtered, errors = Tells(), [], [], [ConnectionRefusedError()]
+    node, handled, filtered, errors = Tells(), [], [], []
     node.due, node.swim.next_probe = 2.0, 0.25
     monkeypatch.setattr("meshd.runtime.gossip.keep_junk_out", lambda _, tag: filtered.append(tag))
 
@@ -288,6 +288,7 @@ async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock
             nursery.start_soon(gossip.run)
             await trio.sleep(3)
             gossip.underlay(576)
+            errors.append(ConnectionRefusedError())
             for size in (*[1] * 63, 2000):
                 far.send(bytes(size))
             await trio.sleep(1)

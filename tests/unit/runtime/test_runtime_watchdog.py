@@ -130,7 +130,7 @@ async def rounds(loop, times, clock):
 
 async def test_the_gossip_loop_goes_round_with_nothing_to_do(mock_clock, nursery):
     loop = Heartbeat(every_s=5.0)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
         nursery.start_soon(Gossip(IdleNode(), sock, print, loop).run)
         assert await rounds(loop, 3, mock_clock) == 3
         nursery.cancel_scope.cancel()
