@@ -113,16 +113,11 @@ def too_big(link_header: bytes, packet: bytes, mtu: int) -> bytes:
     """
     back = link_header[6:12] + link_header[:6] + link_header[12:14]
     if packet[0] >> 4 == 4:
-        message = _summed(struct.pack("!BB4xH", 3, 4, mtu) + packet[:QUOTED_BYTES], 2)
+        message = frames.with_checksum(struct.pack("!BB4xH", 3, 4, mtu) + packet[:QUOTED_BYTES], 2)
         header = struct.pack("!BxH4xBB2x", 0x45, 20 + len(message), 64, 1) + packet[16:20] + packet[12:16]
-        return back + _summed(header, 10) + message
+        return back + frames.with_checksum(header, 10) + message
     quoted = (packet[:6] + packet[40:41] + packet[7:40] + packet[48:])[:QUOTED_BYTES]
     message = struct.pack("!B3xI", 2, max(mtu, MTU_MIN_V6)) + quoted
     addresses, pseudo = packet[24:40] + packet[8:24], struct.pack("!HH", len(message), socket.IPPROTO_ICMPV6)
     header = struct.pack("!IHBB", 6 << 28, len(message), socket.IPPROTO_ICMPV6, 64) + addresses
-    return back + header + _summed(message, 2, addresses + pseudo)
-
-
-def _summed(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
-    """Insert the Internet checksum, which is arithmetic modulo 0xFFFF, into data of even length."""
-    return data[:offset] + (-int.from_bytes(pseudo_header + data) % 0xFFFF).to_bytes(2) + data[offset + 2 :]
+    return back + header + frames.with_checksum(message, 2, addresses + pseudo)

@@ -37,6 +37,12 @@ def ruleset() -> Ruleset:
     return Ruleset("probes", sets, {"bridge": CHAINS}, from_records=False)
 
 
+def with_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
+    """Insert the Internet checksum at ``offset``. The data must have an even length, and zeros there."""
+    checksum = -int.from_bytes(pseudo_header + data) % 0xFFFF  # one's complement sums are modulo 0xFFFF
+    return data[:offset] + checksum.to_bytes(2) + data[offset + 2 :]
+
+
 def source_mac(nonce: bytes) -> bytes:
     """Return the locally administered MAC that carries a probe's nonce."""
     return b"\x02" + nonce

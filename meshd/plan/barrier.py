@@ -121,6 +121,7 @@ def _name(field: bytes) -> str:
 INSTRUCTION = struct.Struct("=HBBI")  # opcode, instructions to skip if true, and if false, operand
 _LOAD32, _LOAD16, _LOAD8, _LOAD_LENGTH, _LOAD_X, _TO_X = 0x20, 0x28, 0x30, 0x80, 0x87, 0x07
 _SKIP, _IF_EQUAL, _IF_GREATER, _IF_BITS, _RETURN = 0x05, 0x15, 0x25, 0x45, 0x06
+_AND = 0x54
 _MARK = 0xFFFFF000 + 20  # SKF_AD_OFF + SKF_AD_MARK
 _DESTINATION, _SOURCE, _ETHERTYPE, _NEXT_HEADER, _ICMPV6_TYPE = 0, 6, 12, 20, 54  # offsets in the frame
 _ARP, _IPV6, _ICMPV6, _SOLICITATION, _ADVERTISEMENT = 0x0806, 0x86DD, 58, 135, 136
@@ -135,6 +136,12 @@ def _op(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
 
 PASS = _op(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
 _DROP = _op(_RETURN, 2)  # TC_ACT_SHOT
+
+
+def match_mark(value: int, mask: int) -> bytes:
+    """Build the program of a filter whose actions run only if the packet's masked mark equals ``value``."""
+    test = _op(_LOAD32, _MARK) + _op(_AND, mask) + _op(_IF_EQUAL, value, 0, 1)
+    return test + _op(_RETURN, 0xFFFFFFFF) + _op(_RETURN, 0)  # a match, or none
 
 
 def _pass_if_marked(bit: int) -> list[bytes]:

@@ -51,11 +51,10 @@ def probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
     if len(ip) == 4:  # the sender's address is 0.0.0.0, which changes no ARP cache (RFC 5227)
         return mac + source + _ARP_REQUEST + source + bytes(4) + bytes(6) + ip
     addresses, body = link_local(source) + ip, bytes(4) + ip + _SOURCE_MAC_OPTION + source
-    length = 4 + len(body)
-    summed = addresses + struct.pack("!HHBB", length, _ICMPV6, _SOLICITATION, 0) + body
-    checksum = -int.from_bytes(summed) % 0xFFFF  # the Internet checksum is arithmetic modulo 0xFFFF
-    header = struct.pack("!IHBB", 6 << 28, length, _ICMPV6, 255) + addresses
-    return mac + source + FRAME_TYPE[16] + header + struct.pack("!BBH", _SOLICITATION, 0, checksum) + body
+    message = struct.pack("!B3x", _SOLICITATION) + body
+    pseudo_header = addresses + struct.pack("!HH", len(message), _ICMPV6)
+    header = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, 255) + addresses
+    return mac + source + FRAME_TYPE[16] + header + frames.with_checksum(message, 2, pseudo_header)
 
 
 @dataclass

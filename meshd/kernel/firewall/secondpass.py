@@ -14,7 +14,7 @@ from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.model import NetworkId
 from meshd.plan import names
-from meshd.plan.barrier import INSTRUCTION, Hook, Slot
+from meshd.plan.barrier import Hook, Slot, match_mark
 from meshd.plan.clamp import SECOND_PASS, SECOND_PASS_MASK
 
 PREFERENCE = tcfilters.PREFERENCE + 1  # after the policy barrier
@@ -24,16 +24,7 @@ TC_ACT_STOLEN = 4
 _REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
 _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 
-_IS_MARKED = b"".join(
-    INSTRUCTION.pack(*each)
-    for each in (
-        (0x20, 0, 0, 0xFFFFF000 + 20),  # load the mark
-        (0x54, 0, 0, SECOND_PASS_MASK),  # and
-        (0x15, 0, 1, SECOND_PASS),  # skip one unless equal
-        (0x06, 0, 0, 0xFFFFFFFF),  # match
-        (0x06, 0, 0, 0),  # no match
-    )
-)
+_IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS_MASK)
 
 
 def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
