@@ -108,7 +108,7 @@ class NarrowPaths:
     async def _pause(self, until: float) -> None:
         """Let path changes accumulate, because each round visits every path. An ICMP error ends the pause."""
         with trio.move_on_at(until):
-            while not self._reported:
+            while not self._reported and not (self._stale_sockets and self._mtus):
                 self._wake = trio.Event()
                 await self._wake.wait()
 
@@ -131,7 +131,10 @@ class NarrowPaths:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
         me, peers = self._cluster.me, {facts.vtep: host for host, facts in self._cluster.hosts.items()}
         for sender, destination in map(_addresses, errors):
-            self._stale_sockets |= sender == destination and peers.get(sender, me) == me
+            if sender == destination and peers.get(sender, me) == me:
+                self._stale_sockets = True
+                if self._mtus:
+                    self._wake.set()
             if (host := peers.get(destination)) is not None:
                 self._reported[host] = self._reported.get(host, False) or sender == destination
                 self._wake.set()

@@ -23,6 +23,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
     async def look():
         rounds.append(trio.current_time())
         paths._reported.clear()
+        paths._stale_sockets = False
 
     cluster = SimpleNamespace(
         me=0,
@@ -43,6 +44,10 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
     paths.received([b"\x45" + bytes(47)])
     await trio.sleep(0.01)
     assert len(rounds) == expected + 1
+    paths._mtus, local = {1: 1400}, bytes([172, 17, 0, 1])  # an address of this host that is not its VTEP
+    paths.received([b"\x45" + bytes(11) + local + bytes(28) + local])
+    await trio.sleep(0.01)
+    assert len(rounds) == expected + 2
 
 
 async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
