@@ -157,13 +157,13 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
     ):
         for route in hostroutes.read(link, family, table or hostroutes.RT_TABLE_MAIN):
             name = named.get(route.devices[0]) if route.prefix and len(route.devices) == 1 else None
-            if name is None or (route.protocol, route.metric) == (ROUTE_PROTOCOL, hostroutes.LIMIT_METRIC):
+            if name is None:
                 continue
             if route.protocol == ROUTE_PROTOCOL:
                 prefix = 0 if route.prefix == 8 * len(route.ip) else route.prefix
                 ours = Route(name, route.ip, route.source, prefix, table, locked=route.locked)
                 found.ours.routes[ours] = None
-            elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip the kernel's own route to the subnet
+            elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip subnet routes and those for narrow paths
                 _add_foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 
 

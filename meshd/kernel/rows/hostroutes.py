@@ -1,7 +1,8 @@
 """Packs and parses routes. Layout: struct rtmsg of linux/rtnetlink.h.
 
 Our routes have the protocol ROUTE_PROTOCOL and by default the metric ROUTE_METRIC. No other program uses
-these, so replacing one of our routes never replaces a foreign one.
+these, so replacing one of our routes never replaces a foreign one. The routes for narrow paths are the
+exception: only their metric, LIMIT_METRIC, identifies them.
 """
 
 import errno
@@ -23,6 +24,9 @@ RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TAB
 RTA_METRICS, RTAX_LOCK, RTAX_MTU = 8, 1, 2
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
+# The protocol of the routes with LIMIT_METRIC. After a rollback, 0.2.1471 ignores only this one: it would try
+# forever to delete a route with ROUTE_PROTOCOL, and report any other as foreign.
+LIMIT_PROTOCOL = RTPROT_KERNEL
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
 HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
@@ -48,7 +52,8 @@ def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
 
 
 def _message(kind: int, flags: int, route: Route, index: Mapping[str, int], mtu: int = 0) -> bytes:
-    body = unicast(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
+    protocol = LIMIT_PROTOCOL if route.metric == LIMIT_METRIC and not route.via else ROUTE_PROTOCOL
+    body = unicast(route.ip, route.prefix or 8 * len(route.ip), protocol, on_link=not route.via)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
     body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:

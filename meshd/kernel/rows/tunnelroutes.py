@@ -23,6 +23,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
 from meshd.kernel.rows.hostroutes import (
     LIMIT_METRIC,
+    LIMIT_PROTOCOL,
     RTA_DST,
     RTA_GATEWAY,
     RTA_METRICS,
@@ -114,7 +115,7 @@ class TunnelRoutes:
             Route(devices.get(route.devices[0], ""), route.ip, b"", table=table): route.mtu
             for family in _FAMILIES
             for table in (LOCAL_TABLE, NAME_TABLE)
-            for route in hostroutes.read(self._link, family, table, ROUTE_PROTOCOL)
+            for route in hostroutes.read(self._link, family, table, LIMIT_PROTOCOL)
             if route.metric == LIMIT_METRIC and route.devices
         }
 

@@ -10,6 +10,9 @@ import pytest
 from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES
 from meshd.plan import names
+from meshd.plan.objects import Route
+from meshd.plan.tunnel import LOCAL_TABLE
+from tests.kernel.layout import ip
 
 NETWORK = bytes(ID_BYTES)
 SCRIPT = Path(__file__).parents[3] / "systemd/forget"
@@ -63,6 +66,23 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
     assert netns.run("nft", "list", "tables").stdout == "table inet meshd-mine\n"
     assert "7953" not in netns.run("ip", "rule").stdout
     assert netns.run("ip", "-6", "rule").stdout.count("lookup local") == 1
+
+
+def test_a_purge_removes_the_routes_for_narrow_paths_which_the_reconciler_leaves_alone(netns):
+    netns.run("ip", "link", "add", OURS, "up", "type", "bridge")
+    netns.run("ip", "link", "set", OURS, "alias", names.alias("c1c2c3c4", NETWORK))
+    limits = {
+        Route(OURS, ip(address), b"", table=table): 1300
+        for address in ("10.1.0.2", "fd01::2")
+        for table in (LOCAL_TABLE, names.NAME_TABLE)
+    }
+    with netns.call(Namespace) as kernel:
+        netns.call(kernel.tunnel_routes.limit, limits, {OURS})
+        assert netns.call(kernel.tunnel_routes.limited) == limits
+        found = netns.call(kernel.dump, "c1c2c3c4")
+        assert (OURS in found.ours.links, found.ours.routes, found.foreign) == (True, {}, [])
+    netns.run("sh", "-e", str(SCRIPT))
+    assert "7946" not in netns.run("ip", "route", "show", "table", "all").stdout
 
 
 def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):

@@ -61,6 +61,8 @@ def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
             netns.call(routes.limit, {route: mtu}, {"a"})
             assert f"mtu lock {mtu}" in netns.run("ip", "route", "get", f"{stem}2").stdout
             assert netns.call(routes.limited) == {route: mtu}
+        listed = netns.run("ip", "route", "show", "table", "all", "metric", "7946").stdout
+        assert "proto kernel" in listed, "0.2.1471 ignores no other protocol after a rollback"
         assert "mtu" not in netns.run("ip", "route", "get", f"{stem}3").stdout
         netns.call(routes.limit, {}, {"b"})
         assert netns.call(routes.limited), "the route may be another cluster's"
