@@ -19,6 +19,7 @@ from urllib.parse import quote, urlencode
 from meshctl.errors import Failed, Invalid, NotFound, NotReady, Unreachable, reason
 from meshctl.progress import progress
 
+ALL_HOSTS_S = 600.0  # timeout of a request that waits for every host, a few dozen at a time
 ANSWER_S = 30.0  # response timeout; much longer than the daemon's own timeouts for peers and disk
 EVENT_MAX_BYTES = 1024 * 1024  # limit for one line of a stream; the daemon never exceeds it
 # Larger responses are parsed with msgspec. It is twice as fast as json, which makes up for its import time.
@@ -66,6 +67,10 @@ class Client:
     def __init__(self, path: str, timeout_s: float | None = None) -> None:
         self.path = path
         self._timeout_s = timeout_s or ANSWER_S
+
+    def for_all_hosts(self) -> "Client":
+        """Return a client for requests that take longer in a larger cluster."""
+        return Client(self.path, ALL_HOSTS_S)
 
     def get(self, *segments: str, **query: str | int | None) -> Any:
         """GET /v1/SEGMENTS and return the JSON document. Query parameters that are None are omitted."""

@@ -101,9 +101,17 @@ async def ask_all(
 async def ask_live(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
 ) -> Results[HostId, Answer]:
-    """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them."""
+    """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them.
+
+    The query must change nothing, because a host may be asked twice.
+    """
     wanted, alive = set(hosts), set(cluster.peers.tables.alive())
     answers, errors = await ask_all(cluster, wanted & alive, query, request)
+    if answers and len(answers) + len(errors) > QUERIES_AT_ONCE:
+        # After a change, all hosts are busy at once. Those that were asked last had longer to finish than
+        # those that were asked first, so give the first ones that time too.
+        later, errors = await ask_all(cluster, errors, query, request)
+        answers |= later
     down = {host: f"host {cluster.peers.tables.host_name(host)} is down" for host in wanted - alive}
     return Results(answers, errors | down)
 

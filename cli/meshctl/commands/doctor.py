@@ -27,7 +27,6 @@ COMMANDS: dict[str, tuple[str, ...]] = {
 }
 """The commands whose output goes into the report, by file name. meshctl runs them, not the daemon."""
 COMMAND_S = 10.0
-ALL_HOSTS_S = 600.0  # request timeout with --all: the daemon asks a few dozen hosts at a time
 
 
 @click.command()
@@ -56,7 +55,7 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
 
 
 def _client(invocation: Invocation, everywhere: bool) -> Client:
-    return Client(invocation.socket, timeout_s=ALL_HOSTS_S if everywhere else None)
+    return invocation.client.for_all_hosts() if everywhere else invocation.client
 
 
 def _summary(found: list[dict[str, Any]]) -> list[str]:

@@ -134,7 +134,7 @@ def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
 
 def _set_draining(client: Client, name: str, where: dict[str, str | None], action: str) -> dict[str, Any]:
     id_ = find_endpoint(client.get("endpoints", **where), name)["id"]
-    found: dict[str, Any] = client.post("endpoints", action, id_)[1]
+    found: dict[str, Any] = client.for_all_hosts().post("endpoints", action, id_)[1]
     if found["unconfirmed"]:
         warn(f"not yet confirmed by {first_few(found['unconfirmed'])} (meshctl members)")
     return found

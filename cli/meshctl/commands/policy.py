@@ -142,7 +142,10 @@ def allow(invocation: Invocation, /, exceptions: tuple[str, ...], **rule: Any) -
 
 
 def _add(invocation: Invocation, kind: str, entry: Record) -> None:
-    change = created(invocation.client.post("policy", kind, body=entry), "the policy already has this entry")
+    change = created(
+        invocation.client.for_all_hosts().post("policy", kind, body=entry),
+        "the policy already has this entry",
+    )
     for text in change.get("notes", ()):
         note(text)
     _warn(change)
@@ -172,7 +175,10 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """
     client = ctx.obj.client
     batch.for_each(
-        ctx, ids, lambda id_: _warn(removed(lambda: client.delete("policy", "entries", id_))), lambda _: []
+        ctx,
+        ids,
+        lambda id_: _warn(removed(lambda: client.for_all_hosts().delete("policy", "entries", id_))),
+        lambda _: [],
     )
 
 

@@ -98,7 +98,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
         if not wanted[key]:
             del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
     wanted["check"] = checkoptions.pop_check(wanted) or ""
-    response = invocation.client.post("services", body=wanted)
+    response = invocation.client.for_all_hosts().post("services", body=wanted)
     _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
 
 
@@ -150,7 +150,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
         raise click.UsageError(
             "nothing to change: give --select, --port, --publish, --check, --https, --affinity or --spread"
         )
-    _show(invocation, invocation.client.patch("services", name, body=changes))
+    _show(invocation, invocation.client.for_all_hosts().patch("services", name, body=changes))
 
 
 @service.command()
@@ -164,7 +164,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """
 
     def remove(name: str) -> Record:
-        answer: Record = removed(lambda: ctx.obj.client.delete("services", name))
+        answer: Record = removed(lambda: ctx.obj.client.for_all_hosts().delete("services", name))
         warn(*answer.get("warnings", ()))
         return answer
 

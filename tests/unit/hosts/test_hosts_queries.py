@@ -115,6 +115,19 @@ async def test_a_command_that_asks_many_slow_hosts_does_not_delay_another(nurser
     assert (await queries.ask(host, MANY[0], TEXT, 1), trio.current_time()) == ("fine", 1)
 
 
+async def test_the_hosts_that_are_asked_first_get_as_long_to_recover_as_the_last(autojump_clock):
+    async def send(to, *_):
+        if to == MANY[7]:
+            raise ConnectionRefusedError
+        await trio.sleep_until(1.5 * TEXT.timeout_s)  # all hosts are busy until then
+        return [Reply(b'"fine"')]
+
+    host = host_with(send=send)
+    host.alive = lambda: MANY[:100]
+    answers, errors = await queries.ask_live(host, MANY[:100], TEXT, 1)
+    assert (len(answers), [*errors]) == (99, [MANY[7]])
+
+
 async def test_a_host_that_is_down_is_reported_without_being_asked():
     world = World(3)
     one, two, three = world.hosts
