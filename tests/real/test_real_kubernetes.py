@@ -286,7 +286,7 @@ def test_a_pod_that_connects_at_once_is_already_isolated(cluster, pods, nine):
     """The policy is created just before the pods, whose first act is to call a forbidden and an allowed server."""
     forbidden, allowed = pods["bank/db-0"], pods["shop/web"]
     fetch = "/bin/busybox timeout {} /bin/wget -Y off -qO- http://{}:8080/ || echo denied".format
-    script = f"{fetch(2, forbidden.ips[0])}; {fetch(30, allowed.ips[0])}"
+    script = f"exec 2>&1; {fetch(2, forbidden.ips[0])}; {fetch(30, allowed.ips[0])}"
     web = {"namespaceSelector": {}, "podSelector": {"matchLabels": {"pod": "web"}}}
     nine.set_policies(policy("x", "hasty", egress=[{"to": [web]}]))
     hasty = [Party(f"hasty-{node.name}", [], node.name, "x") for node in cluster.nodes]

@@ -65,10 +65,10 @@ def plan_network(*args, **named):
     "endpoints/attach.py": """
 import msgspec
 
-_as_described = _described
+_build_old_records = _build_records
 
-def _described(*args):
-    new = _as_described(*args)
+def _build_records(*args):
+    new = _build_old_records(*args)
     return new._replace(endpoint=msgspec.structs.replace(new.endpoint, weight=5))
 """,
     "hosts/ownaddress.py": """
