@@ -47,8 +47,14 @@ def test_a_host_whose_address_is_taken_suspects_itself(site):
         f"{host}: ip neigh replace {address} lladdr {{lan_mac}} dev eth0 nud reachable"
         for host in ("host1", "host3")
     ]
-    take = [f"lan: ip address add {address}/32 dev br0", *entries]
+    # An ARP packet from host2 would win its address back, so host2 must neither ask nor answer.
+    peers = [site.lab.host(name).address for name in ("host1", "host3")]
+    silent = [f"host2: ip neigh change {peer} dev eth0 nud permanent" for peer in peers]
+    silent.append("host2: sysctl -q net.ipv4.conf.eth0.arp_ignore=8")
+    take = [*silent, f"lan: ip address add {address}/32 dev br0", *entries]
     undo = [
+        "host2: sysctl -q net.ipv4.conf.eth0.arp_ignore=0",
+        *(f"host2: ip neigh del {peer} dev eth0" for peer in peers),
         f"lan: ip address del {address}/32 dev br0",
         "host1: ip neigh flush dev eth0",
         "host3: ip neigh flush dev eth0",
