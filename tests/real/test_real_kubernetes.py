@@ -172,6 +172,31 @@ def test_services_work(cluster, pods, ask, mode, cluster_cidr):
             assert ask(cluster.lab.lan, addresses(far)[family], LOCAL_NODE_PORT) == (str(web), LAN[family])
 
 
+@pytest.mark.parametrize("mode", ["iptables", "nftables"])
+def test_meshds_own_policy_works_through_services(cluster, pods, ask, mode):
+    client, db, web = pods["shop/client"], pods["shop/db-0"], pods["shop/web"]
+    near = cluster.nodes[0]
+    (network,) = {each["network"] for each in near.get("endpoints")}
+    with cluster.proxy(mode, cluster_cidr=True), ExitStack() as stack:
+
+        def add(command, *flags):
+            near.json("policy", command, network, *flags)
+
+        stack.callback(lambda: near.json("policy", "rm", *(each["id"] for each in near.json("policy", "ls"))))
+        for family in (0, 1):
+            assert eventually(ask, client, web.service_ips[family], 80)
+        add("allow", "--from", "host", "--to", "*")
+        add("allow", "--from", "client.shop.pod", "--to", "web.shop.pod", "--port", "8080")
+        add("isolate", "--ingress", "--egress")
+        for family in (0, 1):
+            assert ask(client, web.service_ips[family], 80) == (str(web), client.ips[family])
+        assert ask(client, db.service_ips[0], 80) is None
+        assert ask(cluster.lab.lan, addresses(near)[0], NODE_PORT) is None
+        add("allow", "--from", "outside", "--to", "web.shop.pod", "--port", "8080")
+        for family in (0, 1):
+            assert ask(cluster.lab.lan, addresses(near)[family], NODE_PORT)[0] == str(web)
+
+
 def test_a_bare_name_stays_in_its_namespace(pods, ask):
     client, bank = pods["shop/client"], pods["bank/db-0"]
     assert ask(client, "db-0", 8080)[0] == "shop/db-0"
@@ -219,6 +244,13 @@ class TestWithNftables:
 
     def test_generated_policies_are_enforced(self, nine):
         nine.try_generated(range(3, 6))
+
+    def test_trace_names_the_policy_that_denies(self, cluster, nine):
+        nine.set_policies(policy("x", "closed"))
+        nine.settle("closed")
+        server, client = nine.model.pods[0], nine.model.pods[3]
+        ends = (f"{pod.name}.{pod.namespace}.pod" for pod in (client, server))
+        assert "x/closed" in cluster.nodes[0].meshctl("trace", *ends, "--port", "80").stdout
 
     def test_rules_follow_the_labels_of_running_pods_and_of_namespaces(self, nine):
         trusted = {"matchLabels": {"trusted": "yes"}}

@@ -160,6 +160,13 @@ class Process:
         self.left = await daemon.main(self.server.settings, self.server.source)
         assert self._ready.is_set()
 
+    async def stop(self):
+        """Send SIGTERM, and wait for the daemon to end. It needs real time for that, because it uses threads."""
+        await self.signal(signal.SIGTERM)
+        deadline = time.monotonic() + 30
+        while getattr(self, "left", None) is None and time.monotonic() < deadline:
+            await trio.to_thread.run_sync(time.sleep, 0.01)
+
     @contextlib.asynccontextmanager
     async def running(self):
         """Yield the cluster once the daemon is ready. ``start``: the steps until then."""
@@ -314,7 +321,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
             ]
             assert {line["name"] for line in logged if "unused socket" in line["event"]} == {"other", "odd"}
             cluster.features.dns.resolver.waits = True
-            await process.signal(signal.SIGTERM)
+            await process.stop()
             assert process.steps[-2:] == ["flush", "close kernel"]
 
 
@@ -336,7 +343,7 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
         )
         (when,) = process.steps.args["RELOADING=1"]
         assert before <= int(when.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
-        await process.signal(signal.SIGTERM)
+        await process.stop()
         assert process.left is False, "signals are still heard"
 
 
@@ -347,7 +354,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
     monkeypatch.setattr(daemon.HostsFeature, "reload", hangs)
     async with process.running():
         await process.signal(signal.SIGHUP)
-        await process.signal(signal.SIGTERM)
+        await process.stop()
         assert process.left is False
 
 
