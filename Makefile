@@ -24,7 +24,7 @@ SHARES := 16
 SHARE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SHARES) + 1)))
 
 .PHONY: $(REAL_PARTS) $(MAIN_PARTS) test-main test-share
-.PHONY: help setup demo quick test test-platforms test-real check reference offered format bench soak mutants deb install clean
+.PHONY: help setup demo quick test test-platforms test-real check reference offered bpf format bench soak mutants deb install clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
@@ -96,6 +96,9 @@ reference: setup  ## regenerate the manual's reference pages from the code
 offered: setup  ## record additions to the public interface in the compatibility lists
 	@$(BIN)/python -m tests.offered --add
 	@MESHD_OFFERED=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/lab/commands/test_lab_contract.py -k 'json or route'
+
+bpf: setup  ## recompile the BPF programs in meshd/acceleration/bpf; needs Debian 12
+	@$(BIN)/python -m tests.bpf_object
 
 format: setup  ## format the code and apply ruff's safe fixes
 	@$(BIN)/ruff format .

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from meshd import __version__, config, fips
+from meshd import __version__, config, imports
 from meshd.errors import ConfigError, Expelled, MeshdError
 from meshd.storage import files
 from meshd.text import escaped
@@ -41,6 +41,11 @@ def main(argv: list[str] | None = None) -> int:
         action="store_true",
         help="check the configuration, the keyring and cluster.toml, then exit",
     )
+    parser.add_argument(
+        "--acceleration-loader",
+        action="store_true",
+        help="without systemd: run the root helper that loads the programs for acceleration",
+    )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
     # Internal option: runs the helper process that sends container names to the daemon
     # (docker/namesender.py).
@@ -63,6 +68,11 @@ def main(argv: list[str] | None = None) -> int:
             _check_keys(Path(settings.gossip.keyring))
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
             return 0
+        if options.acceleration_loader:
+            from meshd.acceleration import helper
+
+            helper.main(settings, Path(options.config))
+            return 0
         if options.docker_names:
             from meshd.docker import namesender  # avoids importing the whole daemon
 
@@ -75,8 +85,11 @@ def main(argv: list[str] | None = None) -> int:
         # Pause garbage collection, which took a sixth of start-up although there is little garbage. The
         # daemon enables it again once it has loaded its state.
         gc.disable()
-        fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
-        from meshd import daemon  # imported late, because --check does not need it
+        with imports.sparingly():
+            from meshd import fips
+
+            fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
+            from meshd import daemon  # imported late, because --check does not need it
 
         if daemon.main(settings, Path(options.config)):
             return EXIT_LEFT

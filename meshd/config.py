@@ -21,6 +21,9 @@ RESTART_MAX_S = 60.0  # the longest downtime that a restarting host can announce
 # Membership records with a higher incarnation are ignored. Incarnations start at the Unix time in
 # milliseconds, which reaches this limit in the year 287396.
 INCARNATION_MAX = 2**53
+# Other hosts' claims are also ignored if their incarnation is this far ahead of the clock (35,000 years).
+# That limit keeps rising, so a host can always supersede a forged claim about itself.
+INCARNATION_AHEAD_MAX = 2**50
 
 # --- updates (spread/) ----------------------------------------------------------------------------------
 ITEM_MAX_BYTES = 64 * 1024
@@ -112,6 +115,7 @@ PUBLISHED_PORTS_MAX = 16_384
 VXLAN_OVERHEAD_V4 = 50
 VXLAN_OVERHEAD_V6 = 70
 ROUTE_PROTOCOL = 109  # the protocol number that identifies meshd's addresses and routes in the kernel
+LAN_ADDRESS_PROTOCOL = 110  # the same for services' LAN addresses, which the reconciler leaves alone
 
 
 PEERS_NAMED_MAX = 4  # maximum number of hosts or duplicate names listed in one line of `status`
@@ -156,6 +160,7 @@ class GossipSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     bind: str | None = None
     advertise: str | None = None
+    second_bind: str | None = None
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = GOSSIP_PORT
     seeds: tuple[str, ...] = ()
     keyring: str = "/etc/meshd/keyring"
@@ -172,6 +177,7 @@ class WireguardSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     """[wireguard]"""
 
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = WIREGUARD_PORT
+    relay: bool = True
 
 
 class DockerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -220,6 +226,12 @@ class FeedSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     prometheus: bool = False
 
 
+class AccelerationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """[acceleration]"""
+
+    enabled: bool = False
+
+
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["auto", "console", "json"]
 CHOICES = {"log.level": get_args(Level), "log.format": get_args(Format)}
@@ -241,6 +253,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wireguard: WireguardSettings = WireguardSettings()
     pools: PoolSettings = PoolSettings()
     firewall: FirewallSettings = FirewallSettings()
+    acceleration: AccelerationSettings = AccelerationSettings()
     dns: DnsSettings = DnsSettings()
     docker: DockerSettings = DockerSettings()
     metrics: MetricsSettings = MetricsSettings()
@@ -377,6 +390,13 @@ def _check_addresses(gossip: GossipSettings) -> None:
                 f"gossip.advertise: {advertise} is an IPv{told} address, and gossip.bind is not", hint
             )
         bound = told
+    if gossip.second_bind is not None:
+        hint = "set it to this host's address of the other IP version, and gossip.bind to the main one"
+        second = _host_address(gossip.second_bind, "gossip.second_bind", hint).version
+        if bound in (None, second):
+            raise ConfigError(
+                f"gossip.second_bind: gossip.bind must be an IPv{10 - second} address to go with it", hint
+            )
     for text in gossip.seeds:
         try:
             seed = parse_seed(text, GOSSIP_PORT)

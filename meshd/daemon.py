@@ -66,7 +66,7 @@ LEAVE_LINGER_S = 1.0
 # worker thread. With Python's default of 5 ms, those waits add up to 50 ms and more.
 SWITCH_INTERVAL_S = 0.001
 
-M_MMAP_THRESHOLD = -3  # mallopt(3)
+M_MMAP_THRESHOLD, M_ARENA_MAX = -3, -8  # mallopt(3)
 MAPPED_MIN_BYTES = 1024 * 1024
 """Allocations of at least this size are returned to the system when freed. By default glibc raises this
 threshold by itself, and would then keep the 50 MB that a comparison of 100,000 endpoints uses.
@@ -79,11 +79,13 @@ def main(settings: Settings, source: Path) -> bool:
     Raises MeshdError for problems that the operator must fix.
     """
     logging.configure(settings.log)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the daemon is ready to reload
+    for number in (signal.SIGUSR1, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)  # until the daemon is ready to handle it
     gc.set_threshold(*GC_THRESHOLDS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl lacks it, but unmaps large blocks by itself
     if mallopt:
         mallopt(M_MMAP_THRESHOLD, MAPPED_MIN_BYTES)
+        mallopt(M_ARENA_MAX, 1)  # an arena for each thread would only keep more freed memory
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     return trio.run(_run, settings, source)
 
@@ -156,6 +158,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             nursery.start_soon(task)
         nursery.start_soon(housekeeping.run, [Job(cni.catch_up), *cluster.hooks.jobs], cluster.node.in_sync)
         await cni.catch_up()
+        _release_freed_memory()
         cluster.ready = True
         log.info(
             "ready",
@@ -190,6 +193,12 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             )
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
+
+
+def _release_freed_memory() -> None:
+    """Return the memory that start-up has freed to the system. Only glibc needs and has this call."""
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(0)
 
 
 async def _gossip(cluster: Cluster) -> None:
@@ -232,11 +241,20 @@ def _docker(docker_ctx: DockerContext, passed: PassedSockets, watchdog: Watchdog
 
 
 async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
-    """Wait for SIGTERM, SIGINT or `meshctl leave`. After a signal, containers stay connected."""
+    """Wait for SIGTERM, SIGINT or `meshctl leave`. After a signal, containers stay connected.
+
+    SIGUSR1 says that the whole host is about to shut down. The unit sends it just before SIGTERM.
+    """
 
     async def signalled(scope: trio.CancelScope) -> None:
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
+        with trio.open_signal_receiver(
+            signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1
+        ) as signals:
             async for number in signals:
+                if number == signal.SIGUSR1:
+                    for warning in await cluster.hooks.hand_over(leaving=True):
+                        log.warning(warning)
+                    continue
                 if number == signal.SIGHUP:
                     nursery.start_soon(_hup, hosts)  # in its own task, so a reload cannot delay a stop
                     continue

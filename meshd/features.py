@@ -3,8 +3,10 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from meshd.acceleration.feature import AccelerationFeature
 from meshd.addresses.feature import AddressesFeature
 from meshd.bridges.feature import BridgesFeature
+from meshd.clients.feature import ClientsFeature
 from meshd.cni.feature import CniFeature
 from meshd.conflicts.feature import ConflictsFeature
 from meshd.diagnose.doctor import Doctor
@@ -18,11 +20,13 @@ from meshd.feeds.feature import FeedsFeature
 from meshd.hosts.feature import HostsFeature
 from meshd.hosts.seeds import Seeds
 from meshd.kubernetes.feature import KubernetesFeature
+from meshd.lanaddress.feature import LanAddressFeature
 from meshd.monitor.feature import MonitorFeature
 from meshd.networks.feature import NetworksFeature
 from meshd.networks.grant_requests import GrantRequests
 from meshd.plan.served import Served
 from meshd.policy.feature import PolicyFeature
+from meshd.relays.feature import RelaysFeature
 from meshd.runtime import eventlog
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
@@ -51,8 +55,11 @@ class Features(NamedTuple):
     endpoints: EndpointsFeature
     monitor: MonitorFeature
     hosts: HostsFeature
+    relays: RelaysFeature
     bridges: BridgesFeature
+    clients: ClientsFeature
     services: ServicesFeature
+    lan_address: LanAddressFeature
     feeds: FeedsFeature
     policy: PolicyFeature
     kubernetes: KubernetesFeature
@@ -60,13 +67,14 @@ class Features(NamedTuple):
     conflicts: ConflictsFeature
     docker: DockerFeature
     cni: CniFeature
+    acceleration: AccelerationFeature
 
 
 FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
 """The features' classes, which list the routes and metrics."""
 
 
-def build(cluster: Cluster, seeds: Seeds) -> Features:
+def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
     grant_requests, cluster_lock = GrantRequests(cluster), ClusterLock(cluster)
     served = Served()  # the services feature writes it; earlier features must respect its addresses and ports
@@ -77,7 +85,9 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
     endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver)
     monitor = MonitorFeature(cluster, served)
     hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober, served)
+    relays = RelaysFeature(cluster)
     bridges = BridgesFeature(cluster)
+    clients = ClientsFeature(endpoints.ctx, dns.resolver, host_key)
     services = ServicesFeature(
         cluster,
         addresses.ctx,
@@ -86,6 +96,7 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         endpoints.propagation,
         monitor.prober,
     )
+    lan_address = LanAddressFeature(cluster, services.service_table, services.data_plane.balancer.publishing)
     feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
     kubernetes = KubernetesFeature(cluster)
     policy = PolicyFeature(
@@ -96,6 +107,7 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         endpoints.adoption,
         services.ctx,
         services.declarations,
+        clients.ctx,
         kubernetes.verdicts,
     )
     judges = [policy.judge, kubernetes.verdicts.judge]
@@ -114,7 +126,8 @@ def build(cluster: Cluster, seeds: Seeds) -> Features:
         policy.policies,
     )
     cni = CniFeature(cluster, endpoints.ctx, dns.resolver, kubernetes.enforcer)
+    acceleration = AccelerationFeature(cluster, monitor.prober)
     return Features(
-        events, networks, addresses, dns, endpoints, monitor, hosts, bridges, services, feeds, policy,
-        kubernetes, diagnose, conflicts, docker, cni,
+        events, networks, addresses, dns, endpoints, monitor, hosts, relays, bridges, clients, services,
+        lan_address, feeds, policy, kubernetes, diagnose, conflicts, docker, cni, acceleration,
     )  # fmt: skip

@@ -39,7 +39,7 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool]) -> None:
 
 async def _attempt(job: Job) -> None:
     try:
-        if inspect.isawaitable(result := job.run()):
+        if (result := job.run()) is not None and inspect.isawaitable(result):
             await result
     except MeshdError as error:
         log.warning("housekeeping", error=error.what, seldom=True)

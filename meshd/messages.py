@@ -306,10 +306,32 @@ class PathAnswer(msgspec.Struct, frozen=True, array_like=True, tag=29):
     arrived: bool
 
 
+class Challenge(msgspec.Struct, frozen=True, array_like=True, tag=30):
+    """Tests one path to the receiver, who sends a Response to the datagram's source (node/routes.py).
+
+    ``seen`` is the packed address at which the sender reaches the receiver, if NAT changes that address.
+    """
+
+    nonce: U64
+    seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+
+
+class Response(msgspec.Struct, frozen=True, array_like=True, tag=31):
+    """Answers a Challenge. ``seen`` has the same meaning as there.
+
+    ``direct`` says that the receiver is at its recorded address. With neither, the sender does not know yet.
+    """
+
+    nonce: U64
+    seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    direct: bool = False
+
+
 Message = (
     Ping | Ack | PingReq | Nack | IndirectAck | Suspect | Restarting | News | Announce | Buckets | Stamps
     | Want | BlockAsk | BlockAnswer | SyncOpen | StreamPing | StreamPong | Done | MtuProbe | MtuAck
     | SubnetAsk | Hold | Held | RowsAsk | RowsTold | Query | Reply | PathAsk | PathAnswer
+    | Challenge | Response
 )  # fmt: skip
 
 MESSAGE_TYPES: tuple[type[Message], ...] = get_args(Message)

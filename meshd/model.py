@@ -41,6 +41,7 @@ Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
 PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
 # Who signed a record, and the signature (wire/proofs.py).
 Proof = Annotated[bytes, msgspec.Meta(max_length=128)]
+RELAYS_MAX = 8  # the most relays that one host asks for
 SEEN_MAX = 128
 # The versions that an operator's edit builds on, as (incarnation, counter, writer). See state/edits.py.
 Seen = Annotated[
@@ -120,6 +121,8 @@ class Kind(enum.IntEnum):
     RULE = 12  # a policy rule, which allows traffic of isolated endpoints. id: hash of its content
     ISOLATION = 13  # id: hash of its content; blocks some endpoints' traffic unless a RULE allows it
     RULE_HISTORY = 14  # the versions that a live RULE builds on. id and version: those of the rule
+    LAN_CLAIMS = 15  # a host's part in the elections for services' LAN addresses. id: host id
+    CLIENT_REMOVAL = 16  # states that a LOCAL_CLIENT was removed. id: the client's id; never deleted
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -139,6 +142,9 @@ class Kind(enum.IntEnum):
     LOCAL_ISOLATION = 44  # an ISOLATION of a `bridge` network
     FORMER_ADDRESS = 46  # the address that a container last had. id: hash of network, container and interface
     REPLACED = 47  # an edit that has lost to a concurrent one. id: that of the edited record
+    ROUTE = 48  # the path by which this host reaches a peer, if NAT or a relay is involved. id: the peer's id
+
+    LOCAL_CLIENT = 50  # a laptop or phone that joins a network through this host. id: random
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -206,6 +212,10 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     signer: PublicKey = b""
     # The optional capabilities of the meshd version that the host is running (state/capabilities.py).
     features: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
+    hidden: bool = False  # the host is behind NAT: some peer sees it at another address than ``address``
+    no_relay: bool = False  # the operator does not let the host relay
+    # The hosts that this host uses or tries as relays (node/relaychoice.py).
+    relays: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=RELAYS_MAX)] = ()
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
@@ -467,6 +477,38 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     manual: bool = False
     spread: bool = False  # published ports use all backends, instead of preferring the called host's own
     seen: Seen = ()
+    # The addresses on the hosts' LAN that one host at a time answers for (lanaddress/), sorted.
+    lan_addresses: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+
+
+class LanClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How well a host is suited to hold one LAN address, and whether it does (lanaddress/election.py)."""
+
+    ip: PackedIp
+    # The MAC with which the host would answer for the address, or b"" if it cannot hold the address.
+    mac: Annotated[bytes, msgspec.Meta(max_length=6)] = b""
+    services: U16 = 0  # for how many of the address's services the host reaches a ready backend
+    local: bool = False  # one of those backends is on the host
+    drained: bool = False
+    leaving: bool = False  # the host is shutting down or leaving the cluster
+    routed: bool = False  # a provider routes the address, so the other hosts may not hear this one's ARP
+    term: U64 = 0  # 0 unless the host holds the address. Each new holder has a higher term
+    heir: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""  # the host that is asked to take over
+    # The MAC that answers the host's probes although no live host holds the address.
+    answer: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    unanswered: bool = False  # the live holder does not answer the host's probes
+    trouble: Short = ""  # why the host cannot hold the address, unless it is merely not on that LAN
+    # A host that has the address's subnet too, but is at another site; b"" if there is none.
+    elsewhere: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""
+    cut_off: bool = False  # the LAN's gateway does not answer the host (lanaddress/witness.py)
+    # The host's own address on the LAN, at which other hosts probe it to test their link.
+    source: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+
+
+class LanClaims(Extensible, frozen=True, array_like=True, gc=False):
+    """A host's claims. Only that host writes them, and they are outdated while its daemon is down."""
+
+    claims: Annotated[tuple[LanClaim, ...], msgspec.Meta(max_length=1024)]
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):
@@ -613,6 +655,26 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     revoked: bool = False
 
 
+class Client(Extensible, frozen=True, array_like=True, gc=False):
+    """A machine that joins a network with plain WireGuard (clients/). Never leaves this host."""
+
+    network: Id16
+    host: Id16  # this host's id when the client was added; a new identity does not inherit clients
+    name: Name
+    public_key: PublicKey  # the client's WireGuard key
+    port: Port  # the UDP port on this host
+    # The client's addresses, which its configuration file contains. Empty until it is first attached.
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)] = ()
+    labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()  # those of its endpoint
+    stamp: U64 = 0  # the state directory's stamp when the operator last added the client (identity.stamp)
+
+
+class ClientRemoval(Extensible, frozen=True, array_like=True, gc=False):
+    """Tells a host that was restored from a backup that one of its clients has been removed since."""
+
+    network: Id16
+
+
 class Noticed(Extensible, frozen=True, array_like=True, gc=False):
     """When this host learnt that another one was forgotten. Only earlier versions write and use it."""
 
@@ -627,6 +689,21 @@ class Unchecked(Extensible, frozen=True, array_like=True, gc=False):
     """
 
     hosts: tuple[Id16, ...]  # empty once this host has compared its records with those of its peers
+
+
+class Route(Extensible, frozen=True, array_like=True, gc=False):
+    """The path by which this host reaches a peer (node/routes.py). Never leaves this host."""
+
+    # "recorded" if the peer has answered at the address in its record, "learned" if it has answered at
+    # another one, "relayed", or "" if nothing is known.
+    kind: Short = ""
+    address: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # where the peer has answered
+    port: U16 = 0
+    relay: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""
+    # This host's address as the peer sees it, if NAT changes it.
+    seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    # For a relayed peer: its recorded address, if it was heard from there before the link was cut.
+    worked: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
@@ -705,6 +782,8 @@ KINDS: dict[int, KindSpec] = {
     Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True),
     Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True),
     Kind.RULE_HISTORY: KindSpec(RuleHistory),  # not signed: it only decides whether a warning is shown
+    Kind.LAN_CLAIMS: KindSpec(LanClaims),  # not signed: an expelled host's claims are ignored
+    Kind.CLIENT_REMOVAL: KindSpec(ClientRemoval),  # not signed: it grants nothing
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),
@@ -718,11 +797,13 @@ KINDS: dict[int, KindSpec] = {
     Kind.DOCKER_NETWORK: KindSpec(DockerNetwork),
     Kind.CONFIRMED: KindSpec(Confirmed),
     Kind.INVITATION: KindSpec(Invitation),
+    Kind.LOCAL_CLIENT: KindSpec(Client),
     Kind.TAKEOVER: KindSpec(Takeover),
     Kind.NOTICED: KindSpec(Noticed),
     Kind.UNCHECKED: KindSpec(Unchecked),
     Kind.FORMER_ADDRESS: KindSpec(FormerAddress),
     Kind.REPLACED: KindSpec(Replaced),
+    Kind.ROUTE: KindSpec(Route),
     Kind.LOCAL_SERVICE: KindSpec(Service),
     Kind.LOCAL_RULE: KindSpec(Rule, Rule),
     Kind.LOCAL_ISOLATION: KindSpec(Isolation, Isolation),

@@ -174,14 +174,14 @@ def connect(
         tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
         connect=partial(_drivers, host, place, watch, watchdog),
     )  # fmt: skip
-    daemon = assemble(cluster, place.seeds)
+    daemon = assemble(cluster, place.seeds, who.key)
     daemon.features.hosts.offload.devices = namespace.offload(place.underlay.nics)
     return daemon
 
 
-def assemble(cluster: Cluster, seeds: Seeds) -> Daemon:
+def assemble(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Daemon:
     """Build the features of ``cluster``, and load the stored records into them."""
-    features = build(cluster, seeds)
+    features = build(cluster, seeds, host_key)
     api = ApiFeature(cluster, features)
     cluster.load(hooks for feature in (*features, api) for hooks in feature.hooks())
     return Daemon(cluster, features, api)
@@ -200,6 +200,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         features=capabilities.SUPPORTED,
         key=hostkeys.public_key(who.key),
         signer=Signer(who.key).public,
+        no_relay=not settings.wireguard.relay,
     )
     now = trio.current_time()
     trust = Trust(who.key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
@@ -218,6 +219,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         lambda peer: _channel(node, peer),
         listener,
         lambda name, body: queries.answer(cluster.peers, name, body),
+        gossip.stream_ends,
     )
 
     reconciler = Reconciler(

@@ -119,6 +119,17 @@ class Client:
                 if line.strip():
                     yield self._document(line)
 
+    def hold(self, *segments: str) -> int:
+        """POST, and wait for the response's first line. Return a descriptor that keeps the request open."""
+        with self._request("POST", target(segments, {}), None) as connection:
+            descriptor = os.dup(connection.sock.fileno())
+            with connection.getresponse() as response:
+                if response.status >= 400:
+                    os.close(descriptor)
+                    raise error_from_response(response.status, self._document(response.read()))
+                response.readline(EVENT_MAX_BYTES)
+            return descriptor
+
     def shares_pids(self) -> bool:
         """Return whether the daemon is in our PID namespace, so that a pid means the same to both.
 

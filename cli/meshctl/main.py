@@ -43,6 +43,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "run": ("commands.run", "Run a command in a new namespace attached to a network."),
     "docker": ("commands.docker", "Make the cluster's networks available to Docker."),
     "endpoint": ("commands.endpoint", "List and inspect endpoints (containers' interfaces)."),
+    "client": ("commands.client", "Let laptops and phones join a network with WireGuard."),
     "service": ("commands.service", "Create, list, inspect, update and remove load-balanced services."),
     "dns": ("commands.dns", "Manage static DNS names and the host's DNS setup."),
     "bridge": ("commands.bridge", "Manage LAN bridges and their ports."),

@@ -46,7 +46,7 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
            lambda api: api.cluster.lag.worst_s(api.cluster.clock.now())),
     Metric("journal_bytes", "Size of the journal on disk.", lambda api: api.cluster.disk.bytes),
     Metric("disagreement_seconds",
-           "Time since this host's records last matched a peer's. 0 if no peer is alive.",
+           "Time since this host's records last matched a peer's, or it found a peer. 0 if no peer is alive.",
            lambda api: seconds_since_agreement(api.cluster, api.cluster.node, api.cluster.clock)),
     Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
            lambda api: len(api.cluster.node.sealer.keyring.keys)),
@@ -93,6 +93,7 @@ class ApiFeature(Feature):
         self.offload = features.hosts.offload
         self.service_table = features.services.service_table
         self.pod_enforcer = features.kubernetes.enforcer
+        self.accelerator = features.acceleration.accelerator
         self.served: tuple[Feature, ...] = (self, *features)
         self.metrics_page = MetricsPage(self.served)
 
@@ -108,6 +109,7 @@ class ApiFeature(Feature):
             self.offload,
             self.service_table,
             self.pod_enforcer,
+            self.accelerator,
             self.metrics_page,
             self.examiner,
         )

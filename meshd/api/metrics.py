@@ -78,7 +78,7 @@ def refusals(node: Node) -> dict[str, int]:
 
 def seconds_since_agreement(tables: Tables, node: Node, clock: Clock) -> float:
     """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
-    return max(clock.now() - node.agreed_at, 0.0) if len(tables.alive()) > 1 else 0.0
+    return node.disagreement_s(clock.now()) if len(tables.alive()) > 1 else 0.0
 
 
 def failed_since(tables: Tables, clock: Clock, expiry: Expiry) -> dict[str, float]:

@@ -5,6 +5,7 @@ from types import NoneType
 
 import msgspec
 
+from meshd.acceleration.feature import Accelerator
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import status
 from meshd.diagnose import doctor
@@ -33,13 +34,14 @@ async def local_files(
     offload: Offload,
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
+    accelerator: Accelerator,
     metrics_page: MetricsPage,
     examiner: doctor.Doctor,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
-        "status": status(cluster, mtu_watch, offload, service_table, pod_enforcer),
+        "status": status(cluster, mtu_watch, offload, service_table, pod_enforcer, accelerator),
         "members": members(cluster, cluster.node, cluster.clock),
         "networks": all_networks(cluster),
         "diff": await diff(cluster, cluster.reconciler, cluster.kernel),

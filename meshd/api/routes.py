@@ -8,6 +8,7 @@ import msgspec
 import trio
 
 from meshd import __version__
+from meshd.acceleration.feature import Accelerator
 from meshd.api import openapi, report
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape, status
@@ -75,10 +76,11 @@ async def _get_status(
     offload: Offload,
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
+    accelerator: Accelerator,
     call: Call,
 ) -> StatusShape:
     """Get a summary of this host, the cluster and current problems."""
-    return status(cluster, mtu_watch, offload, service_table, pod_enforcer)
+    return status(cluster, mtu_watch, offload, service_table, pod_enforcer, accelerator)
 
 
 async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:

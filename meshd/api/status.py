@@ -5,6 +5,8 @@ from collections import Counter
 import msgspec
 
 from meshd import __version__
+from meshd.acceleration.feature import Accelerator
+from meshd.acceleration.status import AccelerationShape
 from meshd.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.hosts.checksums import Offload
 from meshd.hosts.health import health
@@ -100,6 +102,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     encryption: str
     services: int
     network_policy: NetworkPolicyShape
+    acceleration: AccelerationShape
 
 
 def status(
@@ -108,6 +111,7 @@ def status(
     offload: Offload,
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
+    accelerator: Accelerator,
 ) -> StatusShape:
     """Summarise this host, the cluster and the kernel."""
     me = cluster.members[cluster.me]
@@ -133,6 +137,7 @@ def status(
         encryption=cluster.reconciler.tunnels.by,
         services=len(service_table),
         network_policy=network_policy(pod_enforcer),
+        acceleration=accelerator.status(),
     )
 
 

@@ -26,7 +26,7 @@ class _List(msgspec.Struct, frozen=True):
 
 
 async def exempt_for_bandwidth(reconciler: Reconciler, tasks: Tasks, configuration: str, port: str) -> None:
-    """Keep the barrier off a new bridge port for a moment, if the ``bandwidth`` plugin may run next."""
+    """Keep tc filters off a new bridge port for a moment, if the ``bandwidth`` plugin may run next."""
 
     async def resume() -> None:
         try:
@@ -35,7 +35,7 @@ async def exempt_for_bandwidth(reconciler: Reconciler, tasks: Tasks, configurati
             with trio.CancelScope(shield=True):
                 await reconciler.exempt_from_barrier(port, False)
 
-    if reconciler.has_barrier and await trio.to_thread.run_sync(may_use_bandwidth, configuration):
+    if reconciler.filters_ports and await trio.to_thread.run_sync(may_use_bandwidth, configuration):
         try:
             await reconciler.exempt_from_barrier(port, True)
         finally:

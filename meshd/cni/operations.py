@@ -93,6 +93,8 @@ class Cni:
 
         This runs before every new request, so that a delayed DEL cannot remove the endpoint of a later ADD.
         """
+        if not self._catching_up.locked() and not records.has_queued(self.run_dir):
+            return
         async with self._catching_up:
             for path, body in records.queued(self.run_dir):
                 try:

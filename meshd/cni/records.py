@@ -126,6 +126,14 @@ def _single_line(text: str) -> str:
     return " ".join(text.replace("\0", " ").split())
 
 
+def has_queued(run_dir: Path) -> bool:
+    """Return whether the queue's directory has any file."""
+    try:
+        return bool(os.listdir(f"{run_dir}/{QUEUE}"))
+    except OSError:
+        return False
+
+
 def queued(run_dir: Path) -> Iterator[tuple[Path, bytes]]:
     """Yield the path and contents of each queued DEL, oldest first. The caller deletes the files."""
     folder = run_dir / QUEUE

@@ -128,6 +128,8 @@ class Notices:
 
     async def review(self) -> None:
         """Report the lost edits whose settings are not in effect. Raises Unavailable on a disk error."""
+        if not (self._lost or self._subjects or [*self._cluster.store.all(Kind.REPLACED)]):
+            return
         self._forget([id_ for id_, lost in self._lost.items() if self._summary(lost) is None])
         for id_, lost in self._lost.items():
             if id_ not in self._reported:

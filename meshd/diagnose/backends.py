@@ -41,8 +41,10 @@ async def first_fault(
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
         path = replace(path, original=trace.command if port else "")
         fault = best(examine(await collect.with_evidence(cluster, path, endpoint.network)))
-        if fault is not None and fault.certainty is not Certainty.UNASKED:
-            return port_closed(fault, sockets.open_ports(end.ip)) if fault.cause is Cause.PORT else fault
+        if fault is not None and fault.cause is Cause.PORT:
+            return port_closed(fault, sockets.open_ports(end.ip))
+        if fault is not None and fault.certainty not in (Certainty.BESIDE, Certainty.UNASKED):
+            return fault
         found += filter(None, [fault])
     return best(found)
 

@@ -473,7 +473,8 @@ def _wrong_machine(leg: Leg, route: Route) -> Found:
     way, near, far, used = leg.way, leg.place, leg.way.far, route.neighbour_mac
     surveyed = way.far_survey.devices.get("underlay")
     mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, Underlay()).mac
-    if not mac or used in ("", mac):
+    # Beyond NAT, the address and the MAC are the router's.
+    if not mac or used in ("", mac) or way.path.of(way.sender).translated:
         return
     detail = f"{near} sends packets for {route.destination} to the MAC {used}, but {far} has {mac}: "
     remedy = f"give the machine with the MAC {used} another address"
@@ -496,7 +497,11 @@ def _lost_between_hosts(leg: Leg) -> Found:
     vxlan = leg.traffic == Traffic.udp(path.vxlan_port)
     if vxlan and path.wireguard_port:
         detail = f"{leg.what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
-        yield LastSeen(detail, near.host, "on both hosts, check the tunnel's peers and handshakes: wg show")
+        remedy = "on both hosts, check the tunnel's peers and handshakes: wg show"
+        if path.relay:
+            detail += f", by way of the relay {path.relay}"
+            remedy = f"on {path.relay}: meshctl status; if that finds nothing, {remedy}"
+        yield LastSeen(detail, near.host, remedy)
         return
     if (route := way.near_survey.routes.get("tunnel")) is not None and route.neighbour == "failed":
         yield from causes.ignores_arp(far, leg.survey.devices.get("underlay"), leg.survey)

@@ -89,6 +89,8 @@ def agreement(cluster: Cluster) -> Finding:
         return Finding("agreement", OK, "no other live host to compare with")
     if since < AGREED_S:
         return Finding("agreement", OK, f"records matched another host's {max(since, 0):.0f} s ago")
+    if cluster.node.disagreement_s(cluster.clock.now()) < AGREED_S:
+        return Finding("agreement", OK, "this host has just found another host, and is comparing records")
     other = min(cluster.host_name(host) for host in cluster.alive() if host != cluster.me)
     detail = "records have not matched any other host's for a minute: TCP to the other hosts may be blocked"
     return Finding("agreement", WARN, detail, shell.meshctl("ping", other))

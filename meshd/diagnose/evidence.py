@@ -17,11 +17,12 @@ import structlog
 import trio
 
 from meshd.config import Settings
-from meshd.diagnose import known, survey
+from meshd.diagnose import known, sites, survey
 from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Step, Survey
 from meshd.diagnose.faults import Cause, Place
 from meshd.diagnose.inside import to_seen
 from meshd.diagnose.routing import Packet
+from meshd.diagnose.sites import stream_address
 from meshd.errors import BadRequest, KernelError, MeshdError
 from meshd.hosts import checksums, mtuwatch
 from meshd.kernel.firewall import packetwatch
@@ -136,6 +137,7 @@ def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> di
     """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
+    other = bytes.fromhex(asked.other(tables.me).host)
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
@@ -156,15 +158,19 @@ def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> di
                 found[f"{word}_arp"] = packetwatch.resolution(ips[0])
         sent = sender.host == tables.me.hex()
         for kind, (address, here, there) in _ports(tables, node, asked).items():
-            found[f"{kind}_{word}"] = [packetwatch.between_hosts(address, there if sent else here, sent=sent)]
+            match = packetwatch.between_hosts(address, there if sent else here, sent=sent)
+            if sent and sites.is_translated(node, other):  # the other host's router chose its port
+                match = packetwatch.from_port(address, here)
+            found[f"{kind}_{word}"] = [match]
     if asked.handshake and source.ip and target.ip:
         found["acknowledged"] = [packetwatch.acknowledgements(source.ip, target.ip, asked.port)]
     if gossip := _ports(tables, node, asked).get("gossip"):
-        address, own_port, port = gossip
+        address, port = stream_address(node, other) or gossip[::2]
+        own_port = gossip[1]
         found["control_asked"] = [packetwatch.connections_from(address, own_port)]
         found["control_out"] = [packetwatch.connections(address, port, sent=True)]
         found["control_in"] = [packetwatch.connections(address, port, sent=False)]
-        found["host_arp"] = packetwatch.resolution_with(address)
+        found["host_arp"] = packetwatch.resolution_with(gossip[0])
     for server in (ip_address(each).packed for each in asked.upstream):
         found.setdefault("relay_out", []).append(packetwatch.between_hosts(text_ip(server), 53, sent=True))
         found.setdefault("relay_back", []).extend(packetwatch.bare(server, b"", 53, answer=True, udp=True))
@@ -184,7 +190,8 @@ def _ports(tables: Tables, node: Node, asked: Question) -> dict[str, tuple[str, 
     network = tables.networks.get(bytes.fromhex(asked.network))
     mine, theirs = tables.hosts.get(tables.me), tables.hosts.get(other)
     if network is not None and is_encrypted(network) and mine is not None and theirs is not None:
-        found["sealed"] = (text_ip(theirs.vtep), mine.tunnel_port, theirs.tunnel_port)
+        outer = address.host if other in node.routes.topology.indirect else text_ip(theirs.vtep)
+        found["sealed"] = (outer, mine.tunnel_port, theirs.tunnel_port)
     return found
 
 
@@ -223,7 +230,15 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
                 cluster.clock,
                 bytes.fromhex(other),
             )
-            nursery.start_soon(note, "obstacles", known.obstacles, cluster, bytes.fromhex(other))
+            nursery.start_soon(
+                note,
+                "obstacles",
+                known.obstacles,
+                cluster,
+                bytes.fromhex(other),
+                bytes.fromhex(asked.network),
+            )
+            found |= sites.route(cluster, cluster.node, bytes.fromhex(other))._asdict()
         if asked.watch:
             nursery.start_soon(note, "missing", _missing, cluster, asked)
             if network is not None:

@@ -238,6 +238,10 @@ class Facts(msgspec.Struct, frozen=True):
     obstacles: tuple[Step, ...] = ()  # known causes that keep the two hosts apart (known.py)
     # Those ``rows`` that are about another firewall's forward chain, each with the chain's family.
     closed_chains: dict[str, str] | None = None
+    route: str = ""  # how this host reaches the other one, as a sentence; "" if the path is direct
+    relay: str = ""  # the name of the host that relays this host's packets to the other one, if any
+    direct: bool = True  # false if this host needs a relay to reach the other one, whether or not one works
+    translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
 
     def closed(self) -> dict[str, str]:
         """Return ``closed_chains``, also for a host of an earlier version."""
@@ -277,8 +281,8 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def lossy(self) -> bool:
-        """Whether some pings were answered and several were not. A single loss may be chance."""
-        return 1 < self.lost < self.sent
+        """Whether some probes were answered and several were not. A single loss may be chance."""
+        return self.lost > 1 and (self.lost < self.sent or self.answer == "answered")
 
     @property
     def well(self) -> bool:
@@ -406,6 +410,16 @@ class Path(msgspec.Struct, frozen=True):
             inside = self.container(end).devices.get("interface")
             if interface := inside or self.survey(end).devices.get(f"interface {end.id}"):
                 yield end.name, interface
+
+    @property
+    def relay(self) -> str:
+        """The name of the host that relays the packets between the two hosts, or ""."""
+        return self.of(self.source).relay or self.of(self.target).relay
+
+    @property
+    def direct(self) -> bool:
+        """Whether the hosts need no relay. Only then can their packets be traced outside the tunnel."""
+        return self.of(self.source).direct and self.of(self.target).direct
 
     @property
     def tunnelled(self) -> bool:

@@ -45,6 +45,7 @@ class Cause(enum.StrEnum):
     PORTS = enum.auto()  # the source's ephemeral ports
     PROBES = enum.auto()  # the daemons' probes are lost
     RECORD = enum.auto()
+    RELAY = enum.auto()  # the hosts need a relay, and none works or the network cannot use it
     REPLY = enum.auto()
     RESOLVER = enum.auto()
     ROUTE = enum.auto()

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.diagnose import doctor, evidence, relay
+from meshd.diagnose import doctor, evidence, relay, sites
 from meshd.diagnose.routes import ROUTES
 from meshd.diagnose.targets import Context
 from meshd.feature import Feature
@@ -26,5 +26,10 @@ class DiagnoseFeature(Feature):
         cluster = self.cluster
         relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
         yield Hooks(
-            queries=[*doctor.handlers(self.examiner), *evidence.handlers(cluster), relaying],
+            queries=[
+                *doctor.handlers(self.examiner),
+                *evidence.handlers(cluster),
+                relaying,
+                sites.handler(cluster),
+            ],
         )

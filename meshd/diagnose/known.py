@@ -11,13 +11,12 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm
-from meshd.diagnose import facts
+from meshd.diagnose import facts, sites
 from meshd.diagnose.facts import Answer, Step
-from meshd.hosts import address_checks, admission_checks, health, ownaddress
-from meshd.model import HostId
+from meshd.hosts import address_checks, admission_checks, health, ownaddress, reachability
+from meshd.model import HostId, NetworkId
 from meshd.node import Node
 from meshd.node.dismissal import FORGOTTEN
-from meshd.runtime.alarms import Alarms
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
@@ -44,8 +43,8 @@ async def connect(ip: str, port: int, timeout_s: float = CONNECT_S, priority: in
     return "answered"
 
 
-async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
-    """Return the known causes that keep this host and ``host`` apart, the most certain first."""
+async def obstacles(cluster: Cluster, host: HostId, network: NetworkId = b"") -> tuple[Step, ...]:
+    """Return the known causes that keep this host and ``host`` apart on a network, the most certain first."""
     me, other = cluster.members[cluster.me], cluster.members.get(host)
     alarms = cluster.alarms.active()
     steps = [
@@ -53,10 +52,18 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
         for each in alarms
         if each.kind in ISOLATING and each.hint
     ]
-    if other is not None:
+    if other is not None and cluster.node.routes.topology.needs_tunnel:
+        if reachability.plain_overlay_alarm(cluster, network, [host]):
+            steps += await _mistaken_for_nat(cluster, other)
+        steps += await sites.obstacles(cluster, host, network)
+    # Behind NAT, a host's own address says nothing about where it is reached.
+    if other is not None and cluster.node.routes.reach(host).kind not in ("direct", "lan"):
+        steps += _other_key(cluster, cluster.node, cluster.clock, other)
+    elif other is not None:
         if apart := address_checks.mixed_families_alarm(me, [other]):
             steps.append(_reported(cluster, apart, "address"))
-        steps += _shared_address(cluster, cluster.alarms, (other, me))
+        by_turns = cluster.alarms.is_active(address_checks.SHARED)
+        steps += _shared_address(cluster, (other, me), by_turns=by_turns)
         steps += _other_key(cluster, cluster.node, cluster.clock, other)
         steps += await _wrong_address(cluster, cluster.node, cluster.clock, other)
     # A full disk loses no packets, so it is mentioned but never blamed.
@@ -66,18 +73,34 @@ async def obstacles(cluster: Cluster, host: HostId) -> tuple[Step, ...]:
     )
 
 
+async def _mistaken_for_nat(cluster: Cluster, other: Member) -> list[Step]:
+    """Report wrong addresses that make two hosts look as if NAT or a relay were between them."""
+    me = cluster.members[cluster.me]
+    steps = [*_shared_address(cluster, (other, me), by_turns=False)]
+    apart = address_checks.mixed_families_alarm(me, [other])
+    if apart and cluster.node.routes.reach(other.id).kind == "none":
+        steps.append(_reported(cluster, apart, "address"))
+    if address_checks.needs_advertise(cluster, other):
+        steps += await _wrong_address(cluster, cluster.node, cluster.clock, other, must_answer=True)
+    return steps
+
+
 def _reported(tables: Tables, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
     name = tables.host_name(tables.me)
     return Step(step, state, f"{name} reports: {alarm.summary}", name, f"on {name}: {alarm.advice}")
 
 
-def _shared_address(tables: Tables, alarms: Alarms, ends: tuple[Member, Member]) -> Iterator[Step]:
-    """Report a running host that advertises the same address as one of ``ends``."""
-    # Two hosts with one address fail by turns. Without the alarm, a failed host may just be an old identity.
-    by_turns, gone = alarms.is_active(address_checks.SHARED), tables.gone()
+def _shared_address(tables: Tables, ends: tuple[Member, Member], *, by_turns: bool) -> Iterator[Step]:
+    """Report a running host that advertises the same address as one of ``ends``.
+
+    ``by_turns`` means that two hosts are known to use one address, and so fail by turns. Otherwise, a failed
+    host may just be an old identity.
+    """
+    gone = tables.gone()
     for end in ends:
         for twin in tables.members.values():
             runs = twin.id not in gone and (by_turns or twin.state == State.ALIVE)
+            runs &= not twin.facts.hidden or by_turns  # two homes may use the same private addresses
             if twin.address == end.address and twin.id != end.id and runs:
                 name, second = tables.host_name(end.id), tables.host_name(twin.id)
                 detail = f"{name} and {second} both advertise {end.address.host}, so packets for {name} "
@@ -103,10 +126,13 @@ def _other_key(tables: Tables, node: Node, clock: Clock, other: Member) -> Itera
         yield Step("key", "wrong", detail, name, remedy)
 
 
-async def _wrong_address(tables: Tables, node: Node, clock: Clock, other: Member) -> list[Step]:
+async def _wrong_address(
+    tables: Tables, node: Node, clock: Clock, other: Member, *, must_answer: bool = False
+) -> list[Step]:
     """Report a host whose gossip comes from one address, while it advertises another that does not answer.
 
-    The difference alone proves nothing, because a host may be reachable at several addresses.
+    The difference alone proves nothing, because a host may be reachable at several addresses. With
+    ``must_answer``, the host is reported only if it accepts connections at the address that it sends from.
     """
     source, advertised = node.heard_from.get(other.id), other.address
     if source is None or source.packed == advertised.packed:
@@ -118,7 +144,8 @@ async def _wrong_address(tables: Tables, node: Node, clock: Clock, other: Member
     detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
     remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
     if await connect(source.host, advertised.port) != "answered":
-        if answer == "refused" or other.last_seen is None or clock.now() - other.last_seen > JUST_HEARD_S:
+        just_heard = other.last_seen is not None and clock.now() - other.last_seen <= JUST_HEARD_S
+        if must_answer or answer == "refused" or not just_heard:
             return []
         remedy = f"if the other hosts can reach {name} at {source.host}: {remedy}"
     return [Step("address", "wrong", detail, name, remedy)]

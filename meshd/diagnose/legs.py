@@ -283,7 +283,11 @@ class Way:
         via = "" if path.wireguard_port else "tunnel"
         sending, *rest = self.between_hosts(flow, path.vxlan_port, via, self.what)
         yield sending
-        yield from () if via else self.between_hosts(f"sealed_{flow}", path.wireguard_port, "tunnel")
+        yield from (
+            ()
+            if via or not path.direct
+            else self.between_hosts(f"sealed_{flow}", path.wireguard_port, "tunnel")
+        )
         yield from rest
         if self.swallowed and f"port {self.receiver.id}" in self.far_survey.devices:
             leg = self.on_host(self.receiver, Part.TUNNEL_EXIT, RECEIVE, self.came)

@@ -28,7 +28,7 @@ OTHER_FAMILIES = {4: ("ip6", "ip6tables-legacy"), 6: ("ip", "iptables-legacy")}
 
 def examine(path: Path) -> list[Finding]:
     """Run all checks on the path from a container."""
-    found = [*_membership(path)]
+    found = [*_membership(path), *_routes(path)]
     if path.reply is not None and path.reply.well:
         found += [*_silent_daemons(path, works=True), *_shaping(path), *_application(path)]
     else:
@@ -53,7 +53,7 @@ def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
     elif reply.well:
         covers = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
         yield Passed("reply", f"{target.name} answers {source.name}{covers}", source.host_name)
-        yield Summary(f"{source.name} reaches {there}")
+        yield Summary(f"{source.name} reaches {there}{_through(path)}")
     elif _delivered(path):
         how = f"to check the socket and firewall in {target.name}, {trace_there(path, target)}"
         how *= target.id not in path.inside
@@ -82,7 +82,8 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
         path = replace(path, source=source, target=target)
     ways, target = (Way(path, "out"), Way(path, "back")), path.target
     if not (found := [*_membership(path)]):
-        for way in ways:
+        found += _routes(path)
+        for way in ways if path.direct else ():
             found += follow(way.between_hosts(f"gossip_{way.direction}", path.gossip_port, "control"))
         found += _tunnel(path)
         for way in ways if path.tunnelled else ():
@@ -97,6 +98,7 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
     if not endpoint:
         success = f"{path.source.name} and {target.name} reach each other"
         success += "" if path.tunnelled else " on the gossip port; no tunnel was tested"
+        success += _through(path)
     elif path.of(target).answer == "answered":
         success = f"{target.name} answers {target.host_name}"
     else:
@@ -107,9 +109,16 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
 def _obstacles(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
     """Report the problems that the two daemons know of (known.py), if they can explain the best fault."""
     top = best(found)
-    for step in dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles)):
+    steps = dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles))
+    # Gossip finds its way around a wrong address as it does through NAT, so its probes show no fault.
+    detour = any(step.step == Cause.RELAY for step in steps)
+    for step in steps:
         known = Fault.reported(step, Certainty.REPORTED)
-        if top is None:  # probes may still pass for a host that was forgotten
+        if known.cause is Cause.RELAY or (detour and known.cause is Cause.ADDRESS):
+            works = path.reply is not None and path.reply.well
+            if not works and (top is None or top.cause not in (Cause.MEMBER, Cause.INTERFACE, Cause.PORT)):
+                yield replace(known, certainty=Certainty.ROOT)
+        elif top is None:  # probes may still pass for a host that was forgotten
             yield from [known.step("warn")] if known.cause is Cause.MEMBER else ()
         elif known.cause in (Cause.ADDRESS, Cause.MEMBER):
             # A wrong address also explains missing routes, unexpected MACs and rejected tunnel packets.
@@ -129,6 +138,16 @@ def _membership(path: Path) -> Iterator[Finding]:
             )
             reset = ", move /var/lib/meshd away and start meshd, then" * (end.host_state == "forgotten")
             yield Fault(Cause.MEMBER, what, end.host_name, f"on {end.host_name}{reset}: meshctl join TOKEN")
+
+
+def _routes(path: Path) -> Iterator[Finding]:
+    """Say how the source's host reaches the target's, if NAT or a relay is involved."""
+    if route := path.of(path.source).route:
+        yield Passed("path", route, path.source.host_name)
+
+
+def _through(path: Path) -> str:
+    return f" through the relay {path.relay}" if path.relay else ""
 
 
 def _interface(path: Path, end: End) -> Iterator[Finding]:
@@ -505,7 +524,7 @@ def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
     for way in (Way(path, "back"), Way(path, "out")):
         end, other = way.receiver, way.sender
         found = path.facts.get(end.host)
-        if not isinstance(found, Silence) or (end is path.target and end.host == other.host):
+        if not isinstance(found, Silence) or (way.direction == "out" and end.host == other.host):
             continue
         if not works and other.host:
             yield from follow(way.connections(silent=True))

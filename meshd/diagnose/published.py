@@ -24,6 +24,7 @@ from meshd.errors import NotFound
 from meshd.model import EndpointId, HostId, Service, text_first
 from meshd.plan import portranges
 from meshd.plan.publish import Publication, parse_known
+from meshd.runtime.tables import Tables
 from meshd.services.table import service_id
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
@@ -64,7 +65,7 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
     client, name = source.ip, cluster.host_name(hosts[0])
     if masqueraded and hosts != [own]:  # the address is not known on the way to a host's further addresses
         sent_from = dict(zip(host_addresses(cluster, hosts[0]), host_addresses(cluster, own), strict=True))
-        client = sent_from.get(address, "")
+        client = "" if _crosses_nat(cluster, own, hosts[0]) else sent_from.get(address, "")
     publisher, others = _publisher_at(trace, hosts[0])
     mapping = f"no endpoint or service publishes TCP port {port} at {address} "
     mapping += f"(published on {name}: {text_first(others, LISTED_MAX, str) or 'none'})"
@@ -72,6 +73,12 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
         mapping = f"{name} forwards port {port} to port {publisher.port} of {publisher.name}"
     host = replace(trace.target, host=hosts[0].hex(), host_name=name)
     return Entry(host, client * ((":" in client) == (":" in address)), publisher, mapping)
+
+
+def _crosses_nat(tables: Tables, source: HostId, target: HostId) -> bool:
+    """Return whether a router changes the source address of one host's packets to another."""
+    hidden = {each.id for each in tables.members.values() if each.facts.hidden}
+    return source in hidden and target not in hidden
 
 
 def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[str]]:
@@ -105,6 +112,15 @@ def limits(trace: Trace, entry: Entry, summary: Summary) -> Summary:
     return Summary(summary.success + tested, f"to test a client outside the cluster: {command}")
 
 
+def untested_backends(entry: Entry) -> Iterator[Step]:
+    """Say that a successful connection to a published service has reached only one of its backends."""
+    publisher = entry.publisher
+    if publisher is not None and publisher.service is not None and len(publisher.endpoints) > 1:
+        command = shell.meshctl("trace", "CONTAINER", publisher.service.name)
+        detail = f"only one of {len(publisher.endpoints)} backends was tested; to test all: {command}"
+        yield Step("backends", "unknown", detail, entry.host.host_name)
+
+
 async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
     """Follow the connections from the target host to the containers behind its port. Raises NotFound."""
     cluster, publisher, outsider = trace.cluster, entry.publisher, trace.network is None
@@ -113,10 +129,13 @@ async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
         raise NotFound(entry.mapping, hint)
     state: State = "ok" if publisher else "unknown"
     found: list[Finding] = [Step("published", state, entry.mapping, entry.host.host_name)]
-    if publisher is not None and publisher.service is not None and not publisher.endpoints:
+    ids = publisher.endpoints if publisher else []
+    servers = [end_of(cluster, id_, trace.family) for id_ in ids if id_ in cluster.endpoints]
+    if publisher is not None and not servers:
+        if publisher.service is None:
+            raise NotFound(f"{publisher.name} was removed during the trace", "run the trace again")
         return [*found, _no_backend(trace, publisher.service)]
 
-    servers = [end_of(cluster, id_, trace.family) for id_ in publisher.endpoints] if publisher else []
     path = Path(End(trace.source.name, entry.client), entry.host, "", 0, 0, trace.port)
     path = collect.translated(path, (end.ip for end in servers), publisher.port if publisher else 0)
     # Without root on the source's host, there are no probes to watch.
@@ -172,7 +191,9 @@ async def _behind(trace: Trace, entry: Entry, publisher: Publisher) -> list[Faul
         return replace(fault, detail=f"{entry.mapping}, but {fault.detail}", remedy=remedy)
 
     fault = await backends.first_fault(trace, publisher.endpoints, publisher.port, port_closed)
-    return [fault] if fault is not None and fault.certainty is not Certainty.UNASKED else []
+    # If a connection was tested, its failure says more than a daemon's silence does.
+    tested = trace.network is None or trace.request.reply is not None
+    return [] if fault is None or (tested and fault.certainty is Certainty.UNASKED) else [fault]
 
 
 def _no_backend(trace: Trace, service: Service) -> Fault:

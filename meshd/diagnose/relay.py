@@ -16,11 +16,13 @@ from meshd.diagnose.evidence import Question, checked
 from meshd.diagnose.facts import LOSS_MIN, Answer, HexId, Silence
 from meshd.diagnose.known import CONNECT_S, connect
 from meshd.diagnose.path import AWAY, restart_if_hung
+from meshd.diagnose.sites import stream_address
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
 from meshd.model import HostId
 from meshd.node import Node
+from meshd.plan.tunnel import SITE
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
@@ -110,7 +112,7 @@ class Hosts:
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
-        address, answers = self._cluster.node.address_of(bytes.fromhex(host)), dict[int, Answer]()
+        address, answers = stream_address(self._cluster.node, bytes.fromhex(host)), dict[int, Answer]()
         if address is None:
             return False
 
@@ -166,7 +168,7 @@ async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
 
 async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address, name = node.address_of(host), tables.host_name(host)
+    address, name = stream_address(node, host), tables.host_name(host)
     if address is None or host == tables.me:
         return None
     back = shell.meshctl("ping", tables.host_name(tables.me))
@@ -176,6 +178,11 @@ async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
             "or it listens on another address or port, or a firewall rejects them"
         )
         return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
+    if answer in SILENT and address.packed.startswith(SITE):  # there is no port that the user could open
+        why = f"{name} is off or cut off: it does not answer inside the tunnel"
+        return Silence(
+            why, f"see that {name} runs and is online; then, on {name}: meshctl status", timed_out=True
+        )
     if answer in SILENT:
         remedy = (
             f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
@@ -219,7 +226,7 @@ async def _only_port_blocked(tables: Tables, node: Node, clock: Clock, host: Hos
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
     """
-    if (address := node.address_of(host)) is None:
+    if (address := stream_address(node, host)) is None:
         return None
     name, back = tables.host_name(host), shell.meshctl("ping", tables.host_name(tables.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
@@ -228,6 +235,11 @@ async def _only_port_blocked(tables: Tables, node: Node, clock: Clock, host: Hos
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
         if heard is None or clock.now() - heard > 2 * CONNECT_S:
             return None
+        if address.packed.startswith(SITE):
+            ends = (tables.hosts[each] for each in (tables.me, host) if each in tables.hosts)
+            ports = " and ".join(sorted({str(each.tunnel_port) for each in ends}))
+            why = f"{name} does not answer inside the WireGuard tunnel, although its gossip arrives"
+            return Silence(why, f"open UDP port {ports} between the hosts; on {name}: meshctl status", True)
         why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
         # Not ``timed_out``, which allows for a frozen daemon: this one still gossips.
         return Silence(why, f"open TCP port {address.port} {there}", host_runs=True)

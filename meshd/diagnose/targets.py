@@ -25,7 +25,7 @@ from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
 from meshd.runtime.tables import Tables
-from meshd.services import hostports, spec
+from meshd.services import hostports, lancheck, lanholders, spec
 from meshd.services.table import Backend, ServiceTable
 from meshd.state import compose
 from meshd.state.labels import Labels
@@ -181,9 +181,17 @@ def host_addresses(tables: Tables, host: HostId) -> list[str]:
     return [text_ip(facts.vtep), member.address.host]
 
 
+def lan_address(context: Context, address: str) -> bytes | None:
+    """Return an address in packed form if it is a service's LAN address, and otherwise None."""
+    return packed(address) if address in lancheck.in_use(context.services.values()) else None
+
+
 async def hosts_at(context: Context, address: str, *, ask: bool = True) -> list[HostId]:
     """Return the hosts that have an address. With ``ask``, also find one on which a service is published."""
     cluster = context.cluster
+    if (ip := lan_address(context, address)) is not None:
+        holder = lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
+        return [] if holder is None else [holder]
     hosts = [host for host in cluster.members if address in host_addresses(cluster, host)]
     return hosts or (await hostports.hosts_with(cluster, context.served, address) if ask else [])
 

@@ -13,7 +13,18 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from meshd.diagnose import collect, faults, lookup, paused, policy, published, services, targets
+from meshd.diagnose import (
+    clients,
+    collect,
+    faults,
+    lanaddress,
+    lookup,
+    paused,
+    policy,
+    published,
+    services,
+    targets,
+)
 from meshd.diagnose.facts import Path, Verdict
 from meshd.diagnose.faults import Finding, Passed, Summary, best
 from meshd.diagnose.path import examine, outcome
@@ -31,11 +42,11 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
     answered = request.reply is not None and request.reply.answer == "answered"
     entry = await published.locate(trace, ask=not answered)
-    found = [*_ends(trace), *await policy.diagnose(trace)]
+    found = [*_ends(trace), *lanaddress.diagnose(trace, answered=answered), *await policy.diagnose(trace)]
     found += [] if best(found) else await _follow(trace, entry, answered=answered)
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
-    return faults.verdict(await paused.review(trace, behind, found))
+    return faults.verdict(await paused.review(trace, behind, clients.review(trace, found)))
 
 
 def _ends(trace: Trace) -> Iterator[Finding]:
@@ -67,6 +78,7 @@ async def _follow(trace: Trace, entry: published.Entry | None, *, answered: bool
         found += await published.diagnose(trace, entry)
         if best(found) and path.reply is not None:
             return found
+    found += published.untested_backends(entry) if entry is not None and answered else ()
     found += [*outcome(path, found)]
     if entry and entry.publisher and entry.client and not best(found) and isinstance(found[-1], Summary):
         found.append(published.limits(trace, entry, found[-1]))

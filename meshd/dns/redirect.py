@@ -3,7 +3,7 @@
 The redirect applies only while the nftables set ``m_alive`` is not empty, and its one element expires after
 ALIVE_S. The name server renews the element with a heartbeat: an empty datagram to port 53 of its own address.
 So the redirect ends if the daemon dies or hangs. Renewing the element by changing the ruleset would disturb
-programs that watch for nftables changes.
+programs that watch for nftables changes. The rule then drops the heartbeat, which would only wake the daemon.
 
 NAT is decided once per connection, and some clients, such as nginx, keep one UDP socket for ever. Such a
 client must still switch over when the redirect starts or ends. So redirected UDP queries have a conntrack
@@ -77,8 +77,8 @@ _CHAINS = f"""\
 
 	chain m_host {{
 		type nat hook output priority -105; policy accept;
-		ip daddr {_V4} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
-		ip6 daddr {_V6} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
+		ip daddr {_V4} udp dport 53 udp length 8 update @m_alive {{ udp dport }} drop
+		ip6 daddr {_V6} udp dport 53 udp length 8 update @m_alive {{ udp dport }} drop
 		udp dport 53 meta priority {_UNREACHABLE} reject
 		ip daddr {_V4} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect
 		ip6 daddr {_V6} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect

@@ -94,6 +94,8 @@ def _values(text: str, *keywords: str) -> list[str]:
 
 
 def _read(path: Path) -> str:
-    with contextlib.suppress(OSError):
-        return path.read_text(errors="replace")
-    return ""
+    try:
+        with open(path, "rb", buffering=0) as file:  # read_text takes three times as long
+            return file.readall().decode(errors="replace")
+    except OSError:
+        return ""

@@ -56,6 +56,7 @@ class Resolver:
     def __init__(self, cluster: Cluster, static_names: StaticNames) -> None:
         self._cluster = cluster
         self._resolvers = HostResolvers()
+        self._run_dir = Path(cluster.settings.host.run_dir)
         self.directory = Directory(cluster, cluster.reconciler, static_names, self._resolvers)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
@@ -153,7 +154,7 @@ class Resolver:
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
             for sock in udp[:1]:
-                nursery.start_soon(_beat, sock.family, sock.getsockname()[0])
+                nursery.start_soon(self._beat, sock.family, sock.getsockname()[0])
 
     def _route(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
         """Choose the upstream servers to relay a query to, when meshd has no answer of its own."""
@@ -170,7 +171,7 @@ class Resolver:
     def _refresh(self) -> bool:
         """Read the host's resolvers. Return whether they have changed."""
         settings = self._cluster.settings
-        changed = self._resolvers.refresh(Path(settings.host.run_dir), settings.dns.upstream)
+        changed = self._resolvers.refresh(self._run_dir, settings.dns.upstream)
         if changed:
             self._upstream = servers(settings.dns.upstream)
             self.directory.forget()
@@ -179,21 +180,29 @@ class Resolver:
         return changed
 
     async def _keep_redirect(self) -> None:
-        cluster, check_at, reported = self._cluster, 0.0, self.refused()
+        cluster, reported = self._cluster, self.refused()
         while not self._stopping:
-            if self._refresh() or self._check_now.is_set() or trio.current_time() >= check_at:
-                self._check_now = trio.Event()
-                check_at = trio.current_time() + CHECK_S - BEAT_S / 2
-                try:
-                    await self._start_redirect()
-                    cluster.alarms.clear(ALARM)
-                except KernelError as error:
-                    self._alarm(error.problem, error.hint, error.remedy)
-                before, reported = reported, self.refused()
-                for reason in (each for each in REFUSALS if reported[each] > before[each]):
-                    log.warning("DNS queries were refused; see docs/dns.md", reason=reason, seldom=True)
-            with trio.move_on_at(wakeups.after(BEAT_S)):
+            self._check_now, check_at = trio.Event(), wakeups.after(CHECK_S)
+            try:
+                await self._start_redirect()
+                cluster.alarms.clear(ALARM)
+            except KernelError as error:
+                self._alarm(error.problem, error.hint, error.remedy)
+            before, reported = reported, self.refused()
+            for reason in (each for each in REFUSALS if reported[each] > before[each]):
+                log.warning("DNS queries were refused; see docs/dns.md", reason=reason, seldom=True)
+            with trio.move_on_at(check_at):
                 await self._check_now.wait()
+
+    async def _beat(self, family: int, address: str) -> None:
+        """Send the heartbeat that keeps the redirect active (redirect.py), and follow resolv.conf."""
+        while True:
+            with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+                sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
+                sock.sendto(b"", (address, 53))  # raises PermissionError when the redirect's rule takes it
+            await trio.sleep_until(wakeups.after(BEAT_S))
+            if not self._stopping and self._refresh():
+                self.check_redirect()
 
     async def _start_redirect(self) -> None:
         """Redirect containers' queries here, unless a firewall would drop them. Raises KernelError."""
@@ -243,12 +252,3 @@ def _listen() -> Iterator[socket.socket]:
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise
-
-
-async def _beat(family: int, address: str) -> None:
-    """Send the heartbeat that keeps the redirect active (redirect.py)."""
-    while True:
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
-            sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
-            sock.sendto(b"", (address, 53))
-        await trio.sleep_until(wakeups.after(BEAT_S))

@@ -146,6 +146,7 @@ async def _reserve(
         publish.reserved(cluster, cluster.locks, ctx.address_ctx.served, wanted.published, id_)
     )
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
+    warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
     ips, mac, where = layout.parse_requested(wanted.request.ips), wanted.mac, None
     if mac is not None:
         _check_mac(cluster, cluster.locks, network, mac)

@@ -21,7 +21,8 @@ from meshd.state import labels
 def former_identities(tables: Tables) -> list[HostId]:
     """Return the ids that this machine had before it lost its state: other hosts with its address."""
     address = tables.members[tables.me].facts.address
-    return [id_ for id_, facts in tables.hosts.items() if id_ != tables.me and facts.vtep == address]
+    found = (id_ for id_, facts in tables.hosts.items() if id_ != tables.me and facts.vtep == address)
+    return [id_ for id_ in found if not tables.at_different_sites(id_, tables.me)]
 
 
 async def copy_original(cluster: Cluster, original_id: EndpointId) -> None:

@@ -39,7 +39,9 @@ def unreachable_hosts(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     return [
         member.id
         for member in there
-        if member is not None and member.state != State.ALIVE and member.facts.address not in living
+        if member is not None
+        and member.state != State.ALIVE
+        and (member.facts.hidden or member.facts.address not in living)
     ]
 
 

@@ -2,6 +2,7 @@
 
 from typing import Annotated
 
+from meshd import shell
 from meshd.dns.server import Resolver
 from meshd.endpoints import views
 from meshd.endpoints.attach import attach
@@ -12,13 +13,14 @@ from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.endpoints.steps import NamespaceState, StepShape, steps_for
 from meshd.endpoints.views import AttachedShape, EndpointShape, Listings, ReachedShape
-from meshd.errors import BadRequest, NotFound
+from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.http.exchange import Response
 from meshd.http.route import REMOVED, Call, Content, CreateResult, Query, RemovedShape, Route, hosts_named
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state.attachments import is_client
 
 U64_DIGITS = 20
 ENDPOINT_FILTERS = (
@@ -109,6 +111,14 @@ async def _detach(ctx: EndpointContext, call: Call) -> RemovedShape:
         endpoint_id = find(ctx.cluster, call.path_value)
     except NotFound:
         return RemovedShape(removed=False)
+    if (attachment := ctx.cluster.attachments.get(endpoint_id)) is not None and is_client(attachment):
+        endpoint = ctx.cluster.endpoints[endpoint_id]
+        network = ctx.cluster.networks.display_name(endpoint.network) or endpoint.network.hex()
+        raise Conflict(
+            f"endpoint {endpoint.name} is a WireGuard client, which would be attached again; "
+            "nothing was changed",
+            shell.meshctl("client", "rm", network, endpoint.name),
+        )
     return RemovedShape(await detach(ctx, endpoint_id))
 
 

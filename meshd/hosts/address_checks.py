@@ -5,13 +5,17 @@ authenticated datagrams.
 """
 
 from collections.abc import Collection, Hashable, Iterable, Mapping
+from contextlib import suppress
 from typing import Generic, TypeVar
+
+import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.runtime.cluster import Cluster
+from meshd.state.networks.encrypted import is_encrypted
 from meshd.swim.members import Member
 
 T = TypeVar("T", bound=Hashable)
@@ -21,6 +25,7 @@ TRANSLATED = AlarmKind("translated-address", check="address")
 FAMILIES = AlarmKind("address-families", check="address")
 TCP_ONLY = AlarmKind("tcp-only")
 
+CONNECT_S = 1.0  # timeout for a test connection to a peer's public address
 HEARD_S = 60.0
 """A peer counts as running if one of its datagrams arrived within this time.
 
@@ -48,6 +53,8 @@ def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, 
     ``seen`` maps each peer to the packed source address from which it last saw this host connect.
     """
     silent = [member for member in others if member.degraded and not member.cut_off]
+    # If this host knows that it is behind NAT, its peers follow it, and NAT is not the cause.
+    seen = {} if me.facts.hidden else seen
     astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
     rest = [member for member in silent if member not in astray]
     heard = [member for member in rest if _heard_since(member, member.unanswered_since)]
@@ -185,6 +192,29 @@ class AddressChecks:
 
     def __init__(self) -> None:
         self._shared, self._translated = SharedAddresses(), NatDetector()
+        self._forwarded: set[HostId] = set()  # the hidden peers that could advertise their public address
+
+    async def test_public_addresses(self, cluster: Cluster) -> None:
+        """Find out which hidden peers should advertise their public address, and can be reached there.
+
+        If their router forwards no port, advertising would cut them off from other hosts' queries.
+        """
+        found: set[HostId] = set()
+
+        async def test(peer: Member, address: bytes) -> None:
+            with suppress(OSError):
+                stream = await trio.open_tcp_stream(text_ip(address), peer.facts.port)
+                found.add(peer.id)
+                await stream.aclose()
+
+        seen_at = cluster.node.routes.topology.seen_at
+        peers = [cluster.members[host] for host in seen_at if host in cluster.members]
+        if wanted := [peer for peer in peers if needs_advertise(cluster, peer)]:
+            with trio.move_on_after(CONNECT_S):
+                async with trio.open_nursery() as nursery:
+                    for peer in wanted:
+                        nursery.start_soon(test, peer, seen_at[peer.id])
+        self._forwarded = found
 
     def check(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms about shared addresses, NAT and mixed IP versions.
@@ -194,6 +224,29 @@ class AddressChecks:
         """
         me, now, gone = cluster.members[cluster.me], cluster.clock.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
-        cluster.alarms.update(SHARED, self._shared.check(me, others, now, settled=settled))
-        cluster.alarms.update(TRANSLATED, self._translated.check(others, heard, now))
-        cluster.alarms.update(FAMILIES, mixed_families_alarm(me, others))
+        routes = cluster.node.routes
+        # Hosts at other sites may have the same private addresses as those at this one.
+        at_this_site = [
+            each for each in others if each.id not in routes.topology.indirect or not each.facts.hidden
+        ]
+        need_advertise = [
+            each for each in others if not routes.takes_part(each) or each.id in self._forwarded
+        ]
+        without_path = [
+            each for each in others if not routes.takes_part(each) or routes.reach(each.id).kind == "none"
+        ]
+        cluster.alarms.update(SHARED, self._shared.check(me, at_this_site, now, settled=settled))
+        cluster.alarms.update(TRANSLATED, self._translated.check(need_advertise, heard, now))
+        cluster.alarms.update(FAMILIES, mixed_families_alarm(me, without_path))
+
+
+def needs_advertise(cluster: Cluster, peer: Member) -> bool:
+    """Return whether a host behind NAT should advertise its public address.
+
+    Only a plain overlay needs that, and only a host that has the public address to itself can do it.
+    """
+    seen_at = cluster.node.routes.topology.seen_at
+    if not peer.facts.hidden or not seen_at.get(peer.id) or [*seen_at.values()].count(seen_at[peer.id]) > 1:
+        return False
+    shared = map(cluster.networks.get, cluster.networks_in_use() & {*cluster.endpoints.networks_of(peer.id)})
+    return any(each is not None and each.driver == "overlay" and not is_encrypted(each) for each in shared)

@@ -15,6 +15,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import ConfigError
 from meshd.hosts.duplicate_id import reset_instructions
+from meshd.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first, text_id
 from meshd.node import Node
 from meshd.runtime.alarms import Alarms
@@ -44,9 +45,13 @@ OTHER_OPERATOR = "the cluster's key is signed by an operator's key that this hos
 
 
 class JoinRefusal(msgspec.Struct, frozen=True):
-    """Why this host cannot join: its token was refused, or it does not trust the cluster's operator key."""
+    """Why this host cannot join.
 
-    cause: Literal["token", "operator"]
+    Its token was refused, it does not trust the cluster's operator key, or it is behind NAT and a member's
+    version cannot reach it there.
+    """
+
+    cause: Literal["token", "operator", "nat"]
     error: str
     hint: str
 
@@ -60,6 +65,8 @@ class NewToken(NamedTuple):
 
 def update_alarm(cluster: Cluster) -> None:
     """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
+    if len(cluster.members) > 1:
+        cluster.alarms.clear(NAT_REFUSED)
     cluster.alarms.update(REFUSED, _refusal_alarm(cluster) or _no_answer_alarm(cluster))
 
 
@@ -67,7 +74,8 @@ def join_refusal(cluster: Cluster) -> JoinRefusal | None:
     """Return the current refusal to admit this host, if `meshctl join` can report or resolve it."""
     refusal, alarm = cluster.node.key_exchange.refusal, _refusal_alarm(cluster)
     if refusal is None or alarm is None:
-        return None
+        nat = (each for each in cluster.alarms.active() if each.kind == NAT_REFUSED)
+        return next((JoinRefusal("nat", each.summary, each.advice) for each in nat), None)
     answer, host = refusal.reply
     if answer is None:
         return JoinRefusal("operator", alarm.summary, alarm.advice)
@@ -109,7 +117,9 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
     them.
     """
     node, now = cluster.node, cluster.clock.now()
-    if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
+    # A peer's records arrive over TCP, and can precede its first datagram.
+    silent_s = now - max(node.heard_at, node.records_read_at, cluster.started_at)
+    if silent_s < UNANSWERED_S or cluster.alarms.is_active(NAT_REFUSED):
         return None
     knows_nobody = len(cluster.members) == 1
     source, at = node.key_exchange.last_unknown_key

@@ -11,6 +11,7 @@ from meshd.hosts import (
     duplicate_id,
     health,
     invitations,
+    joincheck,
     leave,
     operators,
     paths,
@@ -26,6 +27,8 @@ from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
+from meshd.hosts.reachability import PathWatch
+from meshd.hosts.relayfirewall import RelayFirewall
 from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
@@ -128,6 +131,7 @@ class HostsFeature(Feature):
                 swim.MemberFailed: member_changed,
                 DevicesChanged: lambda _: own_address.changed(),
             },
+            allows_first_sync=[partial(joincheck.may_join, cluster)],
             tasks=[own_address.run, partial(self.offload.run, cluster)],
             jobs=[
                 Job(partial(health.check_disk, cluster)),
@@ -145,6 +149,7 @@ class HostsFeature(Feature):
                 ),
                 Job(partial(admission_checks.update_alarm, cluster)),
                 Job(partial(operators.update_alarm, cluster)),
+                Job(partial(address_checks.test_public_addresses, cluster)),
                 Job(check_addresses),
                 Job(partial(check_tcp, cluster)),
                 Job(
@@ -198,9 +203,15 @@ class HostsFeature(Feature):
             },
             on_event={
                 node.PathChanged: self.narrow_paths.path_changed,
+                node.TopologyChanged: self.narrow_paths.topology_changed,
                 DevicesChanged: self.narrow_paths.device_changed,
             },
             tasks=[self.narrow_paths.run, self.narrow_paths.listen],
             on_leave=[self.narrow_paths.withdraw],
             rulesets=[self.narrow_paths.ruleset],
+        )
+        path_watch = PathWatch(cluster)
+        yield Hooks(
+            on_event={node.RouteChanged: path_watch.route_changed},
+            jobs=[Job(path_watch.check), Job(RelayFirewall(cluster).check)],
         )

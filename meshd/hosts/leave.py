@@ -72,11 +72,12 @@ class Handed(msgspec.Struct, frozen=True):
     away: str = ""
 
 
-class Farewell(msgspec.Struct, frozen=True):
+class Farewell(msgspec.Struct, frozen=True, omit_defaults=True):
     """The address blocks that a leaving host transferred, and the hosts that did not confirm them in time."""
 
     handed_on: list[Handed]
     unconfirmed: list[str]
+    warnings: list[str] = []  # the LAN addresses that have not moved
 
 
 GRANTS_ASKED = 256
@@ -104,8 +105,10 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         log.warning(
             "left the cluster before these hosts confirmed the address transfer", hosts=handed.unconfirmed
         )
+    with trio.CancelScope(shield=True):  # the addresses are transferred, so there is no way back
+        warnings = await cluster.hooks.hand_over(leaving=True)
     _announce_and_stop(cluster)
-    return handed
+    return msgspec.structs.replace(handed, warnings=warnings)
 
 
 async def _wait_for_attaches(locks: Locks) -> None:

@@ -6,6 +6,8 @@ A tunnel gets an MTU of its own (kernel/rows/tunnelroutes.py) in two cases:
 * The kernel has learned a smaller path MTU than the measured one. The ICMP error was then about another
   packet, such as one that the peer forwards to a container, and must not shrink the tunnel.
 
+A path through a relay also limits the senders, because each packet is wrapped twice.
+
 The firewall reports such ICMP errors at once. If the peer itself has sent the error, the packet has crossed
 the whole path, so the measurement still holds. After a router's error, the path is measured first.
 """
@@ -21,7 +23,7 @@ from meshd.errors import KernelError
 from meshd.hosts.pathlimits import PathLimits
 from meshd.kernel.firewall import nflog
 from meshd.model import HostId, NetworkId
-from meshd.node import PathChanged
+from meshd.node import PathChanged, TopologyChanged
 from meshd.plan import clamp, names, tunnel
 from meshd.plan.objects import Route
 from meshd.plan.served import Served
@@ -30,7 +32,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Update
 from meshd.runtime.reports import DevicesChanged
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
-from meshd.state.pathcheck import limit_of
+from meshd.state.pathcheck import Limit, limit_of, relayed_limit
 
 log = structlog.get_logger("meshd.mtu")
 
@@ -67,6 +69,10 @@ class NarrowPaths:
         path, mine = cluster.node.paths.get(event.peer), cluster.hosts.get(cluster.me)
         if event.peer in self._mtus or (path and mine and path.mtu < mine.underlay_mtu):
             self._wake.set()
+
+    def topology_changed(self, _: TopologyChanged) -> None:
+        """Start a round now, because a peer may have moved to a relay or to another address."""
+        self._wake.set()
 
     def device_changed(self, _: DevicesChanged) -> None:
         """Start a round now if there are routes, which may have to follow the host's own."""
@@ -129,7 +135,7 @@ class NarrowPaths:
 
     def received(self, errors: Iterable[bytes]) -> None:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
-        me, peers = self._cluster.me, {facts.vtep: host for host, facts in self._cluster.hosts.items()}
+        me, peers = self._cluster.me, {ip: host for host, ip in self._underlay(self._cluster.hosts).items()}
         for sender, destination in map(_addresses, errors):
             if sender == destination and peers.get(sender, me) == me:
                 self._stale_sockets = True
@@ -152,7 +158,7 @@ class NarrowPaths:
         """Keep the MTUs that an earlier daemon has set, until the paths are measured again."""
         cluster = self._cluster
         held = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.held)
-        self._mtus = {host: held[facts.vtep] for host, facts in cluster.hosts.items() if facts.vtep in held}
+        self._mtus = {host: held[ip] for host, ip in self._underlay(cluster.hosts).items() if ip in held}
         if self._mtus:
             limited = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
             inside = {route.ip for route in limited}
@@ -175,7 +181,7 @@ class NarrowPaths:
             holds = reported.get(host) or host in self._mtus or not cluster.node.measuring(host)
             if path.mtu < needed or (host in self._learned and holds):
                 mtus[host] = path.mtu
-        self._mtus = {host: mtu for host, mtu in mtus.items() if host in cluster.hosts}
+        self._mtus = {host: mtus[host] for host in self._underlay(mtus)}
         tested = {host: paths[host].fragments for host in self._mtus if host in paths}
         self._whole_only |= {host for host, carried in tested.items() if carried is False}
         self._whole_only = {host for host in self._whole_only if host in self._mtus and not tested.get(host)}
@@ -188,8 +194,26 @@ class NarrowPaths:
                 for id_, size in needs.items()
                 if mtu < size
             }
+            | self._relayed_limits(needs)
         )
         await self._program(mine.vtep, mine.tunnel_port)
+
+    def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], Limit]:
+        """Return the limits of the paths through relays. Without them, each full packet would be split."""
+        cluster, found = self._cluster, {}
+        for peer, relay in cluster.node.routes.topology.via.items():
+            ends = [cluster.hosts[host] for host in (cluster.me, relay, peer) if host in cluster.hosts]
+            limit = relayed_limit(ends, self._mtus.get(relay, 0))
+            for id_ in networks:
+                if is_encrypted(cluster.networks[id_]) and limit.room < cluster.networks[id_].mtu:
+                    found[peer, id_] = limit
+        return found
+
+    def _underlay(self, hosts: Iterable[HostId]) -> dict[HostId, bytes]:
+        """Return the addresses to which packets for ``hosts`` are sent. Relayed hosts have none."""
+        known, topology = self._cluster.hosts, self._cluster.node.routes.topology
+        found = {host: topology.seen_at.get(host, known[host].vtep) for host in hosts if host in known}
+        return {host: ip for host, ip in found.items() if ip and host not in topology.via}
 
     def _needs(self, vtep: bytes) -> dict[NetworkId, int]:
         """Return the size of the encapsulated packets of each overlay network that is in use here."""
@@ -201,10 +225,7 @@ class NarrowPaths:
 
     def _vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
         """Return the addresses of those ``hosts`` to which this host can have a tunnel."""
-        known = self._cluster.hosts
-        return {
-            host: known[host].vtep for host in hosts if host in known and len(known[host].vtep) == len(own)
-        }
+        return {host: ip for host, ip in self._underlay(hosts).items() if len(ip) == len(own)}
 
     async def _read_learned(self, own: bytes, needed: int, reported: Iterable[HostId]) -> None:
         """Read some of the kernel's path MTUs, and measure each path whose MTU has newly dropped."""

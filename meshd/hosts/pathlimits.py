@@ -37,19 +37,36 @@ class PathLimits:
 
     def replace(self, limits: Limits) -> None:
         """Set the limit of each network on each narrow path."""
-        if limits == self.limits and self.ruleset.active:
-            return
-        self.limits, self._targets = limits, {}
-        behind = {id_ for host, network in limits for id_ in self._cluster.endpoints.at(network, host)}
-        for id_ in behind | self._clamped.keys():
-            self.update(id_)
+        if limits != self.limits or not self.ruleset.active:
+            self.limits, self._targets = limits, {}
+            behind = {id_ for host, network in limits for id_ in self._cluster.endpoints.at(network, host)}
+            for id_ in behind | self._clamped.keys():
+                self.update(id_)
+        self._clamp_entry_macs()
+
+    def _clamp_entry_macs(self) -> None:
+        """Limit the connections that other hosts forward to published services."""
         # A host forwards published ports of all networks from one MAC, so the smallest MSS counts.
         entries: Elements = {}
-        for (host, network), limit in sorted(limits.items(), key=lambda each: -each[1].room):
+        reply_room = self._reply_room()
+        for host in self._cluster.hosts.keys() - {self._cluster.me} if reply_room else ():
+            entries |= clamp.mss_elements(self.ruleset, entry_mac(host), reply_room)
+        for (host, network), limit in sorted(self.limits.items(), key=lambda each: -each[1].room):
             device, mac = names.vxlan(network), entry_mac(host)
             self._targets[device, mac] = host, network
             entries |= clamp.elements(self.ruleset, mac, device, limit)
+            if 0 < reply_room < limit.room:
+                entries |= clamp.mss_elements(self.ruleset, mac, reply_room)
         self.ruleset.put(None, entries)
+
+    def _reply_room(self) -> int:
+        """Return the smallest MTU that ``routes`` gives to the replies of a published service, or 0.
+
+        It applies to the clients of all hosts, also those on a wide path. TCP cannot rely on the ICMP error
+        there: if conntrack has changed the client's port, the error names a port that the backend never saw.
+        """
+        limits = (limit for (_, network), limit in self.limits.items() if self._served.networks.get(network))
+        return min((limit.room for limit in limits if limit.needs_errors), default=0)
 
     def update(self, id_: EndpointId) -> None:
         """Follow a change of an endpoint."""
@@ -80,8 +97,12 @@ class PathLimits:
             table = names.NAME_TABLE if is_closed and not hosted else LOCAL_TABLE
             # If br_netfilter translates an IPv4 datagram and bridges it, such a route would silently drop
             # larger fragments. So IPv4 has none on the bridge, and its fragments are not routed (clamp.py).
-            behind = (cluster.endpoints[each] for each in cluster.endpoints.at(id_, host))
-            ips = [ip for each in behind for ip in each.ips if hosted or len(ip) == 16]
+            behind = [ip for each in cluster.endpoints.at(id_, host) for ip in cluster.endpoints[each].ips]
+            ips = [ip for ip in behind if hosted or len(ip) == 16]
+            # A path MTU that the host learns for its own packets would drop those fragments too. The kernel
+            # keeps it with the route, so received packets get routes of their own, with the network's MTU.
+            for ip in () if is_closed else {*behind}.difference(ips):
+                found[Route(device, ip, b"", table=names.RECEIVED_TABLE)] = network.mtu
             # Replies to another host's clients take the route to the service's address (services/rules.py).
             services = (each for each in self._served.services.values() if each.network == id_)
             ips += [ip for each in services if each.published for ip in each.ips]

@@ -23,6 +23,7 @@ class Measured(msgspec.Struct, frozen=True, array_like=True):
     tried: int = 0  # the largest packet size that was tested, which is the most that both hosts' NICs allow
     degraded: bool = False  # UDP datagrams to the other host get no answer
     broken: tuple[str, ...] = ()  # the transports (vxlan, wireguard) that pass no container traffic
+    relay: str = ""  # the id of the host that relays the packets; "" if none does
 
 
 class Flaw(msgspec.Struct, frozen=True):
@@ -41,6 +42,14 @@ class BrokenPath(msgspec.Struct, frozen=True):
     transport: str = msgspec.field()
 
 
+class RelayedPath(msgspec.Struct, frozen=True):
+    """A direction in which the host with the id ``via`` relays the packets."""
+
+    start: str = msgspec.field(name="from")
+    to: str = msgspec.field()
+    via: str = msgspec.field()
+
+
 class Paths(msgspec.Struct, frozen=True):
     """The paths between hosts.
 
@@ -52,6 +61,7 @@ class Paths(msgspec.Struct, frozen=True):
     rtt_ms: list[list[float | None]]
     flaws: list[Flaw]
     broken: list[BrokenPath]
+    relayed: list[RelayedPath]
 
 
 QUERY = Query("paths", NoneType, dict[str, Measured])
@@ -66,7 +76,8 @@ async def own_measurements(tables: Tables, node: Node, prober: Prober, _: None) 
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
-            found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded, broken)
+            relay = node.routes.reach(host).relay.hex()
+            found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded, broken, relay)
     return found
 
 
@@ -74,7 +85,7 @@ async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     """Collect the measurements of the paths between every two of ``hosts``."""
     told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]
-    rows, flaws = [], []
+    rows, flaws, relayed = [], [], []
     broken: list[BrokenPath] = []
     for host, start in zip(hosts, ids, strict=True):
         known = [told.get(host, {}).get(to) for to in ids]
@@ -84,5 +95,7 @@ async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
                 flaws.append(Flaw(start, to, 0 if path.degraded else path.mtu))
             if path is not None and path.broken:
                 broken += [BrokenPath(start, to, each) for each in path.broken]
+            if path is not None and path.relay:
+                relayed.append(RelayedPath(start, to, path.relay))
         await trio.lowlevel.checkpoint()  # yield after each host's paths, because 300 hosts have 90,000 paths
-    return Paths(ids, rows, flaws, broken)
+    return Paths(ids, rows, flaws, broken, relayed)

@@ -91,7 +91,7 @@ class NoPeersWatch:
             f"if they are permanently off: {forget}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
-        if twins:
+        if twins and not mine.facts.hidden:
             hint += (
                 f"; {min(twins)} has the same address as this host, {mine.address.host}: "
                 "change one of the two"

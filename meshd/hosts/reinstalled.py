@@ -17,7 +17,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.hosts import leave
 from meshd.hosts.address_checks import HEARD_S, SHARED
-from meshd.model import text_first, text_id
+from meshd.model import Address, text_first, text_id
 from meshd.plan import names
 from meshd.plan.changes.kinds import LINK
 from meshd.runtime.alarms import Alarms
@@ -37,17 +37,20 @@ ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, n
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
     """Yield each failed host whose address a live host now has, paired with that live host."""
     known = [*members]
-    here = {member.address: member for member in known if member.state in PARTICIPATES}
+    here: dict[Address, list[Member]] = {}  # behind NAT, several live hosts may have one address
     for member in known:
-        successor = here.get(member.address) if member.state == State.FAILED else None
-        if successor is not None:
+        if member.state in PARTICIPATES:
+            here.setdefault(member.address, []).append(member)
+    for member in known:
+        for successor in here.get(member.address, ()) if member.state == State.FAILED else ():
             yield member, successor
 
 
 def same_machine(tables: Tables, before: Member, now: Member) -> bool:
     """Return whether two hosts with the same address are certainly the same machine."""
     was, am = tables.hosts.get(before.id), tables.hosts.get(now.id)
-    if was is None or am is None or not am.hardware:
+    # Behind NAT, a copy of a virtual machine may run at another site with the same address, name and MAC.
+    if was is None or am is None or not am.hardware or before.facts.hidden or now.facts.hidden:
         return False
     return (was.name, was.hardware) == (am.name, am.hardware)
 
@@ -90,7 +93,8 @@ def replaced_hosts_alarm(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm 
     found = {}
     for before, now in replaced(tables.members.values()):
         silent = before.last_seen is None or before.last_seen < lately
-        if silent and not same_machine(tables, before, now):
+        elsewhere = tables.at_different_sites(before.id, now.id)
+        if silent and not elsewhere and not same_machine(tables, before, now):
             name = tables.host_name(before.id)
             found[name] = (
                 f"{tables.host_name(now.id)} at {now.address.host} has replaced {name}, "

@@ -29,6 +29,7 @@ log = structlog.get_logger()
 
 LIVE = frozenset(
     {
+        "acceleration.enabled",
         "docker.sync_networks",
         "feeds.prometheus",
         "feeds.traefik",
@@ -40,6 +41,7 @@ LIVE = frozenset(
         "log.level",
         "pools.v4",
         "pools.v6",
+        "wireguard.relay",
     }
 )
 """The settings that a reload applies at once. The daemon reads them anew each time it uses them."""

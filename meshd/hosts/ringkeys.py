@@ -51,6 +51,8 @@ class RingFile:
 
     async def save(self, cluster: Cluster) -> None:
         """Save the keyring to disk if it has changed. Raises Unavailable."""
+        if cluster.node.sealer.keyring == self._saved and not self._lock.locked():
+            return
         async with self._lock:
             ring = cluster.node.sealer.keyring
             if ring == self._saved:

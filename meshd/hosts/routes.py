@@ -46,21 +46,21 @@ async def _reload(
         raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
 
 
-async def _drain(tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING) -> DrainShape:
-    """Stop accepting new endpoints on this host."""
-    return await _set_draining(tables, own_record, draining=True)
+async def _drain(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+) -> DrainShape:
+    """Stop accepting new endpoints on this host, and move its LAN addresses to other hosts."""
+    await own_record.drain(True)
+    warnings = await cluster.hooks.hand_over(leaving=False)
+    return DrainShape(True, hostaccess.left_to_drain(cluster), warnings)
 
 
 async def _undrain(
     tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Accept new endpoints on this host again."""
-    return await _set_draining(tables, own_record, draining=False)
-
-
-async def _set_draining(tables: Tables, own_record: OwnRecord, *, draining: bool) -> DrainShape:
-    await own_record.drain(draining)
-    return DrainShape(draining, hostaccess.left_to_drain(tables))
+    await own_record.drain(False)
+    return DrainShape(False, hostaccess.left_to_drain(tables))
 
 
 async def _leave(

@@ -12,7 +12,9 @@ import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import GOSSIP_PORT, PEERS_NAMED_MAX, SOLITUDE_TOLD_S
+from meshd.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first
+from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.seed import Seed, parse
 
@@ -122,7 +124,11 @@ class Seeds:
         missing += [
             f"{seed.host} (has no IPv{self.family} address, which this host needs)"
             for seed, found in sorted(self._found.items())
-            if found and self.family and all(_family(address) != self.family for address in found)
+            if found
+            and self.family
+            and all(_family(address) != self.family for address in found)
+            # A token lists addresses of both IP versions if the cluster has both.
+            and not (seed.family and self.addresses)
         ]
         if not missing:
             return None
@@ -139,7 +145,7 @@ class Seeds:
         Once this host has met a peer, silent seeds raise no alarm: peers.py reports lost contact instead.
         """
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
-        away = [] if met else self.other_than(own)
+        away = [] if met or cluster.alarms.is_active(NAT_REFUSED) else self.other_than(own)
         if not away:
             self._alone_since = None
         elif self._alone_since is None:
@@ -163,7 +169,7 @@ class Seeds:
             self._update_alarms(cluster)
             looked = trio.current_time()
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
-                with trio.move_on_after(AGAIN_S):
+                with trio.move_on_at(wakeups.after(AGAIN_S)):
                     await self._wake.wait()
                 if len(cluster.alive()) < 2 or cluster.alarms.is_active(UNANSWERED):
                     break

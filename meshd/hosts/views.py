@@ -6,12 +6,12 @@ import msgspec
 
 from meshd.hosts.expel import Staying
 from meshd.hosts.leave import Handed
-from meshd.model import Address, HostId, text_id
+from meshd.model import Address, HostId, text_id, text_ip
 from meshd.node import Node
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.swim.members import Member
+from meshd.swim.members import PARTICIPATES, Member
 from meshd.wire.keys import RingKey, cluster_secret, format_key
 
 LEFT_SHOWN_S = 60.0  # how long a host that left stays listed, so that users can see it leave
@@ -43,6 +43,13 @@ class MemberShape(msgspec.Struct, frozen=True):
     expelled: bool = False  # true if the host was expelled, in which case ``forgotten`` is true too
     # False if the latest expulsion did not list this host as staying, and it has not joined again.
     admitted: bool = True
+    # How this host reaches it: "direct", "lan" (both are behind one router), "nat", "relay" or "none". It is
+    # null for this host itself, and for a host that has failed or left.
+    path: str | None = None
+    via: str | None = None  # the name of the relay, if ``path`` is "relay"
+    behind_nat: bool = False
+    public_address: str | None = None  # its address outside its NAT, if this host knows it
+    relays_for: list[str] = []  # the names of the hosts that use it as a relay, or are trying to
 
 
 class TokenShape(msgspec.Struct, frozen=True):
@@ -79,17 +86,20 @@ class ExpelledShape(ForgottenShape, frozen=True):
     left_out: list[str] = []  # the members, other than the expelled host, that need a new token to return
 
 
-class DrainShape(msgspec.Struct, frozen=True):
+class DrainShape(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a drain or undrain. ``endpoints`` is the number of endpoints still on this host."""
 
     draining: bool
     endpoints: int
+    warnings: list[str] = []  # the LAN addresses that have not moved
 
 
 def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[HostId]) -> MemberShape:
     """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
     now, mine = clock.now(), found.id == tables.me
     seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
+    routes, runs = node.routes, found.state in PARTICIPATES
+    reach = routes.reach(found.id) if runs and not mine else None
     return MemberShape(
         id=text_id(found.id),
         name=found.facts.name,
@@ -110,7 +120,24 @@ def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[Ho
         expelled=found.id in node.authority.expelled,
         admitted=found.id not in tables.store.excluded_hosts,
         draining=(facts := tables.hosts.get(found.id)) is not None and facts.draining,
+        path=None if reach is None else reach.kind,
+        via=tables.host_name(reach.relay) if reach is not None and reach.relay else None,
+        behind_nat=found.facts.hidden,
+        public_address=_public_address(node, found, mine=mine) if found.facts.hidden else None,
+        relays_for=_relays_for(tables, found.id) if runs and found.id in routes.topology.relays else [],
     )
+
+
+def _public_address(node: Node, found: Member, *, mine: bool) -> str | None:
+    if mine:
+        return next(iter(node.routes.public_addresses()), None)
+    seen_at = node.routes.topology.seen_at.get(found.id)
+    return text_ip(seen_at) if seen_at else None
+
+
+def _relays_for(tables: Tables, relay: HostId) -> list[str]:
+    users = (each for each in tables.members.values() if relay in each.facts.relays)
+    return sorted(tables.host_name(each.id) for each in users if each.state in PARTICIPATES)
 
 
 def members(tables: Tables, node: Node, clock: Clock, *, gone: bool = True) -> list[MemberShape]:
@@ -125,10 +152,21 @@ def members(tables: Tables, node: Node, clock: Clock, *, gone: bool = True) -> l
 
 
 def seeds(cluster: Cluster) -> list[Address]:
-    """Return addresses through which a new host can join: this host's, then those of up to two live peers."""
-    here = Address.unpack(cluster.members[cluster.me].facts.address, cluster.bound.port)
-    others = [m.address for m in cluster.members.values() if m.state == "alive" and m.id != cluster.me]
-    return [here, *others[:2]]
+    """Return addresses through which a new host can join: this host's, and those of up to two live peers.
+
+    Hosts behind NAT come last, because only their own site can reach them.
+    """
+    peers = [m for m in cluster.members.values() if m.state == "alive" and m.id != cluster.me]
+    others = [m.address for m in peers if not m.facts.hidden][:2]
+    if cluster.members[cluster.me].facts.hidden:
+        return [*others, *_own_addresses(cluster)]
+    return [*_own_addresses(cluster), *others]
+
+
+def _own_addresses(cluster: Cluster) -> list[Address]:
+    port, second = cluster.bound.port, cluster.settings.gossip.second_bind
+    here = Address.unpack(cluster.members[cluster.me].facts.address, port)
+    return [here] if second is None else [here, Address(second, port)]
 
 
 def token(cluster: Cluster) -> TokenShape:
@@ -147,7 +185,5 @@ def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
 
     Only this host knows the token's key, so the token lists this host as its only seed.
     """
-    shown = token(cluster)
-    return msgspec.structs.replace(
-        shown, seeds=shown.seeds[:1], key=format_key(key), secret=cluster.secret.hex()
-    )
+    shown, own = token(cluster), [str(address) for address in _own_addresses(cluster)]
+    return msgspec.structs.replace(shown, seeds=own, key=format_key(key), secret=cluster.secret.hex())

@@ -27,6 +27,7 @@ from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
+from meshd.kernel.host.lanaddresses import LanAddresses
 from meshd.kernel.host.transit import Transit
 from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
@@ -64,6 +65,7 @@ class Namespace:
         self._links = Links(self._netlink, self._own_events, self._container_devices)
         self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
         self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
+        self.lan_addresses = LanAddresses(self._netlink)  # services' addresses on the host's NICs
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._own_events, self._table)
         self._conntrack = Conntrack()

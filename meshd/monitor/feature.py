@@ -8,6 +8,7 @@ from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Kind
 from meshd.monitor.local import LocalChecks
 from meshd.monitor.prober import QUERY, Prober, transport
+from meshd.node import TopologyChanged
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
@@ -46,7 +47,7 @@ class MonitorFeature(Feature):
         yield Hooks(
             jobs=[Job(self.local_checks.run)],
             on_record=dict.fromkeys(path_records, prober.changed),
-            on_event={LinkCut: prober.link_changed},
+            on_event={LinkCut: prober.link_changed, TopologyChanged: prober.topology_changed},
             on_message={PathAsk: cluster.tasks.in_background(prober.answer), PathAnswer: prober.answered},
             tasks=[prober.run],
             rulesets=[prober.ruleset],

@@ -81,6 +81,12 @@ class Prober:
         """Note that the endpoints, networks, services or members have changed."""
         self._stale = True
 
+    def topology_changed(self, _: object) -> None:
+        """Note that a path now leads through NAT or a relay, or no longer does. Plain VXLAN cannot."""
+        self._stale = True
+        self._schedule.retest(self._outgoing)
+        self._report()
+
     def outages(self) -> list[Outage]:
         """Return the broken paths from and to this host."""
         me = self._cluster.me
@@ -119,7 +125,7 @@ class Prober:
         cluster, self._stale = self._cluster, False
         able = {host for host in cluster.alive() if CAPABILITY in cluster.members[host].facts.features}
         able = (able & cluster.hosts.keys()) - {cluster.me}
-        networks = defaultdict(list)
+        networks, indirect = defaultdict(list), cluster.node.routes.topology.indirect
         for id_ in sorted(cluster.networks_in_use()):
             network = cluster.networks.get(id_)
             if network is not None and network.driver == "overlay":
@@ -127,7 +133,8 @@ class Prober:
                 # Every host forwards a published service's clients to the hosts that have endpoints.
                 is_called_by_all = self._served.networks.get(id_) and cluster.me in hosts
                 for host in able if is_called_by_all else able & hosts:
-                    networks[Path(host, is_encrypted(network))].append(id_)
+                    if is_encrypted(network) or host not in indirect:
+                        networks[Path(host, is_encrypted(network))].append(id_)
         self._networks = dict(networks)
         self._schedule.update(self._networks.keys())
         self.ruleset.put(None, {self.ruleset.key("probed", frames.DESTINATION): b""} if networks else {})
@@ -250,7 +257,8 @@ class Prober:
         self._report_outages()
         self._report_cuts()
         cut = (Path(host, encrypted) for host in self._cut for encrypted in (False, True))
-        broken = frozenset((*self._outgoing, *self._incoming, *cut))
+        indirect = (Path(host, False) for host in self._cluster.node.routes.topology.indirect)
+        broken = frozenset((*self._outgoing, *self._incoming, *cut, *indirect))
         if broken != self._broken:
             self._broken = broken
             for listener in self.listeners:
@@ -258,15 +266,17 @@ class Prober:
 
     def _report_cuts(self) -> None:
         cluster = self._cluster
-        if not self._cut:
+        # hosts/reachability.py reports peers beyond NAT or a relay, once the search for a path has failed.
+        cut = {h for h in self._cut if h in cluster.members and cluster.node.routes.reach(h).kind == "direct"}
+        if not cut:
             cluster.alarms.clear(CUT_LINK)
             return
-        others = sorted(map(cluster.host_name, self._cut))
+        others = sorted(map(cluster.host_name, cut))
         summary = (
             f"{cluster.host_name(cluster.me)} reaches {text_first(others, PEERS_NAMED_MAX)} only through "
             "other hosts, which relay no container traffic"
         )
-        kind = msgspec.structs.replace(CUT_LINK, fatal=any(each.host in self._cut for each in self._networks))
+        kind = msgspec.structs.replace(CUT_LINK, fatal=any(each.host in cut for each in self._networks))
         cluster.alarms.report(
             kind(summary, "to find the cause, run", remedy=shell.meshctl("ping", others[0]))
         )

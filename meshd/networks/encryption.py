@@ -4,7 +4,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX, Settings
 from meshd.errors import KernelError, Unavailable
 from meshd.kernel.wireguard.tunnel import GET_WIREGUARD
-from meshd.model import Network, text_first
+from meshd.model import Network, NetworkId, text_first
 from meshd.plan import names
 from meshd.plan.changes.ops import SetFirewall
 from meshd.runtime.cluster import Cluster
@@ -20,6 +20,26 @@ async def check(cluster: Cluster, network: Network) -> None:
     ):
         what = f"host {cluster.host_name(cluster.me)} cannot join encrypted network {network.name}"
         raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", GET_WIREGUARD)
+
+
+def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -> tuple[str, ...]:
+    """Return a warning for an attach to a plain overlay that NAT or a relay keeps from reaching some hosts.
+
+    A host behind NAT warns about all such hosts, and any other host about those with endpoints there.
+    """
+    apart = cluster.node.routes.topology.indirect
+    if not apart or network.driver != "overlay" or is_encrypted(network):
+        return ()
+    hidden = cluster.members[cluster.me].facts.hidden
+    apart = apart - cluster.gone() if hidden else apart & cluster.endpoints.hosts_on(id_)
+    if not apart:
+        return ()
+    why = "this host is behind NAT, and only" if hidden else "only"
+    warning = (
+        f"network {network.name} does not reach {cluster.host_names(apart)} from this host: {why} encrypted "
+        "networks cross NAT and relays; to reach all hosts, use a network created with --encrypted"
+    )
+    return (warning,)
 
 
 BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
@@ -61,6 +81,10 @@ def missing_barriers(cluster: Cluster) -> list[Alarm]:
 
 def health(cluster: Cluster) -> list[Alarm]:
     """Return the problems that `status` shows about encrypted networks."""
+    error = cluster.reconciler.tunnels.trouble
+    if error is not None and cluster.node.routes.topology.needs_tunnel and not in_use(cluster):
+        what = f"this host needs WireGuard, because some hosts are behind NAT or a relay: {error.what}"
+        return [TUNNEL_DOWN(what, error.hint)]
     return [*missing_barriers(cluster), *_outages(cluster, cluster.settings, cluster.reconciler)]
 
 

@@ -12,8 +12,10 @@ from meshd.node.events import Received as Received
 from meshd.node.events import Refused as Refused
 from meshd.node.events import Renewed as Renewed
 from meshd.node.events import RingChanged as RingChanged
+from meshd.node.events import RouteChanged as RouteChanged
 from meshd.node.events import StreamProbeWanted as StreamProbeWanted
 from meshd.node.events import SyncWanted as SyncWanted
+from meshd.node.events import TopologyChanged as TopologyChanged
 from meshd.node.events import Withdrawn as Withdrawn
 from meshd.node.pathmtu import Path as Path
 from meshd.node.sync import SyncSession as SyncSession

@@ -171,6 +171,11 @@ class AntiEntropy:
             self._request(SyncWanted(peer, address))
         return True
 
+    def sync_declined(self, peer: HostId, now: float) -> None:
+        """Note that a requested sync was not opened, and that no records must be exchanged instead."""
+        self._syncing.pop(peer, None)
+        self._survey.sync_ended(peer, False, now)
+
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
         """Record the outcome of a requested sync."""
         self._syncing.pop(peer, None)

@@ -12,6 +12,7 @@ state:
     broadcast.py     the gossip neighbours, and the new records to forward to them
     anti_entropy.py  the repairs of missed updates
     fetches.py       the requests for large records
+    routes.py        the path to each peer, where NAT or a relay is involved
     sync_status.py   whether this host is in sync with its peers
 """
 
@@ -20,10 +21,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
+import msgspec
+
 from meshd import messages as msg
 from meshd.config import (
     DATAGRAM_MAX_BYTES,
-    INCARNATION_MAX,
+    INCARNATION_AHEAD_MAX,
     MTU_MIN_V4,
     MTU_MIN_V6,
 )
@@ -59,7 +62,9 @@ from meshd.node.events import (
     Refused,
     Renewed,
     RingChanged,
+    RouteChanged,
     StreamProbeWanted,
+    TopologyChanged,
 )
 from meshd.node.fetches import Fetches
 from meshd.node.freshness import Freshness
@@ -69,13 +74,15 @@ from meshd.node.key_exchange import KeyExchange
 from meshd.node.membership_guard import MembershipGuard
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
+from meshd.node.routes import Routes
 from meshd.node.sender import Sender
 from meshd.node.survey import ComparedPeers
 from meshd.node.sync import SyncSession
 from meshd.node.sync_status import SyncStatus
+from meshd.plan import names
 from meshd.state.store import Store
 from meshd.swim.core import Swim
-from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe, SwimEvent
+from meshd.swim.events import DigestSeen, LinkCut, MemberDegraded, StreamProbe, SwimEvent, WildClaim
 from meshd.swim.members import Member, State, is_valid_claim
 from meshd.swim.outbox import drain
 from meshd.wire.codec import decode_messages, encode_message, is_probe
@@ -92,6 +99,7 @@ FLOOD_SYNC_MAX_ITEMS = 500
 
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
+_ROUTE_MESSAGES = (msg.Challenge, msg.Response)
 _ANSWERS = (msg.Ack, msg.Nack, msg.IndirectAck, msg.MtuAck)
 # How many decoded datagrams are cached. Several neighbours often forward an update as the same plaintext.
 DATAGRAMS_REMEMBERED = 64
@@ -133,16 +141,21 @@ class Node:
         self.heard_from: dict[HostId, Address] = {}
         """The source address of each host's last datagram."""
         self.seen_at: dict[HostId, bytes] = {}
-        """For each peer, this host's packed address as that peer saw it in the last TCP probe."""
+        """For each peer that cannot follow NAT: this host's packed address in the last TCP probe."""
         self._wall_offset_s = wall_offset_s
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
+        self.records_read_at = -math.inf
+        """When records from another host were last read in a sync over TCP."""
+        self.alone_until = now
+        """When this host last went from having no live peer to having one, or else when it started."""
         self._tcp_only_peers: set[HostId] = set()
         """The peers that answer only over TCP. Cleared whenever any peer answers over UDP."""
         self.swim = Swim(
             me, facts, incarnation=incarnation, rng=rng, now=now, wall_offset_s=wall_offset_s,
             digest=lambda: store.digest,
         )  # fmt: skip
+        self.routes = Routes(self.swim, store, names.cluster_mark(trust.cluster), rng, self._save_route, now)
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
         self._sender = Sender(self.sealer, self.address_of, self.hello_schedule.greet, self.counters, now)
@@ -161,7 +174,7 @@ class Node:
         self.dismissal = Dismissal(self.swim, store, authority, self.survey, rng, self.emit, self._dismissed)
         self.key_exchange = KeyExchange(
             self.ring, gate, authority, facts.key, rng, self._sender.send_datagram,
-            lambda: self.swim.addresses, self._send_key_records, self.dismissal.confirms,
+            self.routes.addresses, self._send_key_records, self.dismissal.confirms,
         )  # fmt: skip
         self._warden = MembershipGuard(
             self, store, authority, gate, self.ring, self.swim, self.sealer, self.dismissal, self._sender,
@@ -178,6 +191,8 @@ class Node:
         ):
             self.swim.load(item, now)
             self.update_peer(item, now)
+            self.follow_member(item.id, now)
+        self.routes.loaded(now)
         for item in self.store.all(Kind.RING_KEY):
             self.key_exchange.handle_key_record(item, None, now)
         self._flush(now)
@@ -227,9 +242,13 @@ class Node:
             case Data():
                 self.swim.note_datagram(opened.host, now)
                 self.heard_at = now
+                self.routes.heard(opened.host, source, now)
                 for message in messages:
                     self.counters[type(message).__name__] += 1
-                    self._dispatch(opened.host, message, now)
+                    if isinstance(message, _ROUTE_MESSAGES):
+                        self.routes.receive(opened.host, message, source, now)
+                    else:
+                        self._dispatch(opened.host, message, now)
 
     def tick(self, now: float) -> None:
         """Run the timers that are due. Call at or after ``deadline``."""
@@ -237,10 +256,13 @@ class Node:
             self.swim.tick(now)
         if now >= self._path_mtu.deadline():
             self._path_mtu.tick(now)
-        self.hello_schedule.tick(self.swim.members, now)
-        self.key_exchange.tick(self.swim.alive_ids(), now)
+        self.routes.tick(now)
+        if now >= self.hello_schedule.deadline():
+            self.hello_schedule.tick(self.swim.members, now)
+        if now >= self.key_exchange.deadline():
+            self.key_exchange.tick(self.swim.alive_ids(), now)
         for member in self.dismissal.tick(self.heard_at, now):
-            self.key_exchange.ask(member.id, now, member.address)
+            self.key_exchange.ask(member.id, now, self.routes.address_of(member))
         self._flush(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
@@ -284,7 +306,8 @@ class Node:
         two daemons with the same identity learn of each other. ``seen`` is this host's packed address as the
         peer saw it.
         """
-        if is_ip(seen):
+        member = self.swim.members.get(peer)
+        if is_ip(seen) and not (member is not None and self.routes.takes_part(member)):
             self.seen_at[peer] = seen
         self.swim.stream_pong(peer, nonce, now)
         self.anti_entropy.sync_with(peer, now)
@@ -297,6 +320,24 @@ class Node:
         """
         self.hello_schedule.own = address
         self.swim.move(address, now)
+        self.routes.moved(now)
+        self._flush(now)
+
+    def set_tunnel(self, up: bool, now: float) -> None:
+        """Say whether this host's WireGuard tunnel works, which a path through a relay needs."""
+        self.routes.set_tunnel(up, now)
+        self._flush(now)
+
+    def seen_before_joining(self, peer: HostId, seen: bytes, now: float) -> None:
+        """Mark this host as hidden, because a member that it does not know yet sees it at ``seen``."""
+        self.routes.seen_before_joining(peer, seen)
+        self._flush(now)
+
+    def offer_relay(self, offered: bool, now: float) -> None:
+        """Announce whether other hosts may use this one as a relay."""
+        facts = self.swim.members[self.me].facts
+        self.swim.describe(msgspec.structs.replace(facts, no_relay=not offered), now)
+        self.routes.own_record_changed()
         self._flush(now)
 
     def renew(self, why: str, now: float) -> None:
@@ -318,6 +359,7 @@ class Node:
     def leave(self, now: float) -> None:
         """Leave the cluster permanently. All hosts remove this one from their members."""
         self.swim.leave(now)
+        self.routes.own_record_changed()
         self._flush(now)
 
     def restarting(self, now: float, duration_s: float) -> None:
@@ -339,7 +381,7 @@ class Node:
 
         def take(items: Iterable[Item], source: HostId) -> None:
             nonlocal count
-            at = now()
+            at = self.records_read_at = now()
             for item in items:
                 count += 1
                 flood = self.anti_entropy.joined and count <= FLOOD_SYNC_MAX_ITEMS
@@ -385,13 +427,25 @@ class Node:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
-        parts = (self.swim, self._sender.outbox, self.hello_schedule, self._path_mtu, self.key_exchange)
-        return min(self.dismissal.deadline, *(part.deadline() for part in parts))
+        return min(
+            self.swim.deadline(),
+            self._sender.outbox.deadline(),
+            self.hello_schedule.deadline(),
+            self._path_mtu.deadline(),
+            self.key_exchange.deadline(),
+            self.dismissal.deadline,
+            self.routes.deadline(),
+        )
 
     def address_of(self, host: HostId) -> Address | None:
-        """Return a host's address from its member record, or else the source of its last datagram."""
+        """Return the address in use for a member, or else the source of the host's last datagram."""
         member = self.swim.members.get(host)
-        return member.address if member is not None else self.heard_from.get(host)
+        if member is None:
+            return self.heard_from.get(host)
+        # A host that has left has no path any more, but must still be told if it was expelled.
+        if member.facts.hidden and member.state is State.LEFT:
+            return self.heard_from.get(host, member.address)
+        return self.routes.address_of(member)
 
     def others(self) -> list[Member]:
         """Return the other hosts, running or not, that have not left and were not forgotten or expelled."""
@@ -419,6 +473,10 @@ class Node:
         """When this host last had all of a peer's records: their digests matched, or a sync succeeded."""
         return self.anti_entropy.agreed_at
 
+    def disagreement_s(self, now: float) -> float:
+        """Return for how long this host has had a live peer without matching any peer's records."""
+        return max(now - max(self.agreed_at, self.alone_until), 0.0)
+
     def _sync_with_member(self, member: Member, now: float) -> bool:
         return self.anti_entropy.request_sync(member.id, member.address, now)
 
@@ -435,7 +493,8 @@ class Node:
         if greeted.host == self.me:
             return
         self.heard_from[greeted.host] = source
-        if self.swim.incarnation < greeted.my_incarnation_there <= INCARNATION_MAX:
+        self.routes.heard(greeted.host, source, now)
+        if self.swim.incarnation < greeted.my_incarnation_there <= self._highest_incarnation(now):
             self.swim.raise_incarnation(greeted.my_incarnation_there, now)
         member = self.swim.members.get(greeted.host)
         if self.anti_entropy.needs_first_sync or member is None or member.state in _GONE:
@@ -526,6 +585,9 @@ class Node:
         """Estimate the wall clock, in unix milliseconds."""
         return int(1000 * (now + self._wall_offset_s))
 
+    def _highest_incarnation(self, now: float) -> int:
+        return self.wall_ms(now) + INCARNATION_AHEAD_MAX
+
     def _known_incarnation(self, host: HostId) -> int:
         member = self.swim.members.get(host)
         return member.incarnation if member is not None else 0
@@ -535,6 +597,12 @@ class Node:
         if isinstance(message, _ANSWERS):
             self._tcp_only_peers.clear()
         match message:
+            case msg.Ping(you=claim) | msg.Ack(you=claim) | (msg.Suspect() as claim) if (
+                claim.incarnation > self._highest_incarnation(now)
+            ):
+                self.counters["refused wild claim"] += 1
+            case _ if isinstance(message, _SWIM_MESSAGES):
+                self.swim.receive(sender, message, now)
             case msg.News():
                 for item in message.items:
                     self._accept_record(item, sender, now)
@@ -552,8 +620,6 @@ class Node:
                 self._sender.send_messages(sender, [msg.MtuAck(message.nonce)])
             case msg.MtuAck():
                 self._path_mtu.answered(sender, message.nonce, now)
-            case _ if isinstance(message, _SWIM_MESSAGES):
-                self.swim.receive(sender, message, now)
             case (
                 msg.SyncOpen() | msg.StreamPing() | msg.StreamPong() | msg.Query() | msg.Reply() | msg.Done()
             ):
@@ -564,12 +630,11 @@ class Node:
     # --- records --------------------------------------------------------------------------------------------
     def _accept_record(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Validate and merge one record. If it is new to this host and ``flood`` is set, gossip it on."""
-        if item.kind == Kind.MEMBER and not is_valid_claim(item):
+        if item.kind == Kind.MEMBER and not (is_valid_claim(item) and self._is_refutable(item, source, now)):
             # Do not store an invalid membership record: the host that it describes might be unable to refute
             # it.
             self.counters["refused wild claim"] += 1
-            # Swim ignores the invalid record, but reports it with a WildClaim event.
-            self.swim.observe(item, now)
+            self._events.append(WildClaim(item.id, item.version.incarnation))
             return
         if self._warden.must_validate(item) and self.store.is_newer(item):
             accepted = self._warden.validate(item, source, now)
@@ -577,6 +642,9 @@ class Node:
                 return
             item = accepted
         self.merge(item, source, now, flood=flood)
+
+    def _is_refutable(self, item: Item, source: HostId | None, now: float) -> bool:
+        return source is None or item.version.incarnation <= self._highest_incarnation(now)
 
     def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Merge a record that has passed validation. If it is newer than the stored one, act on it."""
@@ -610,6 +678,7 @@ class Node:
             else:
                 # The host is new and not admitted. Track it without events, because its admission may follow.
                 self.swim.load(item, now)
+            self.follow_member(item.id, now)
         elif source is not None and self._is_own_record(item):
             what = "a peer holds newer records of this host than its own disk"
             self.distrust(f"{what}: the state was lost or rolled back", now)
@@ -631,13 +700,33 @@ class Node:
             return
         self.ring.remember_public_key(item.id, facts.key)
         if item.version.counter == Rank.ALIVE:
+            if len(self._broadcaster.neighbours) == 1:
+                self.alone_until = now
             self._broadcaster.neighbours.add(item.id)
             self.sealer.set_session(item.id, facts.session)
-            self._path_mtu.add(item.id, Address.unpack(facts.address, facts.port), now)
         else:
             # When a failed host is back, anti-entropy updates it.
             self._broadcaster.neighbours.remove(item.id)
             self._path_mtu.remove(item.id)
+
+    def follow_member(self, host: HostId, now: float) -> None:
+        """Update the path to a host after the failure detector has applied the host's record."""
+        self.routes.member_changed(host, now)
+        self._choose_measured_path(host, now)
+
+    def _choose_measured_path(self, host: HostId, now: float) -> None:
+        """Measure the MTU of the path to a live host, unless the path leads through the tunnel or nowhere."""
+        member = self.swim.members.get(host)
+        if member is None or host == self.me or member.version.counter != Rank.ALIVE:
+            return
+        reach = self.routes.reach(host)
+        if reach.kind in ("relay", "none"):
+            self._path_mtu.remove(host)
+        else:
+            self._path_mtu.add(host, reach.address, now)
+
+    def _save_route(self, item: Item, now: float) -> None:
+        self.merge(item, None, now)
 
     def _note_underlay(self, item: Item, now: float) -> None:
         """Pass the underlay MTU from another host's record to path MTU discovery."""
@@ -655,19 +744,29 @@ class Node:
             self._fetches.clear()  # peers may have refused fetches that used the former ring key
             self._events.append(RingChanged(ring, rotated))
         self._drain_swim(now)
+        self._drain_routes(now)
         self._broadcaster.flush()
-        self._events += [PathChanged(peer) for peer in self._path_mtu.take_changed()]
+        for peer in self._path_mtu.take_changed():
+            self._events.append(PathChanged(peer))
         for probe in self._path_mtu.take_probes():
             self._sender.send_mtu_probe(probe)
         self._sender.flush(now)
 
+    def _drain_routes(self, now: float) -> None:
+        if self.routes.settle(now):
+            self._events.append(TopologyChanged())
+        self._drain_swim(now)  # this host's own record may have changed
+        for peer, message, address in self.routes.take_sends():
+            self._sender.send_at(peer, message, address, now)
+        for peer in self.routes.take_changed():
+            self._choose_measured_path(peer, now)
+            self._events.append(RouteChanged(peer))
+
     def _drain_swim(self, now: float) -> None:
         """Process the records, messages and events from the failure detector, until none remain."""
-        while True:
+        while self.swim.has_output():
             items, flood = self.swim.take_items(), self.swim.take_flood()
             sends, events = self.swim.take_sends(), self.swim.take_events()
-            if not (items or flood or sends or events):
-                break
             for item in items:
                 self._accept_record(item, None, now)
             for claim, exclude in flood:
@@ -677,7 +776,7 @@ class Node:
                 if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
                     # Start a handshake too. If both hosts have restarted, neither knows the other's session,
                     # so the ping cannot be encrypted.
-                    self.hello_schedule.greet(member.address, now)
+                    self.hello_schedule.greet(self.routes.address_of(member), now)
                 self._sender.outbox.urgent(host, encode_message(message))
             for event in events:
                 self._handle_swim_event(event, now)
@@ -692,7 +791,11 @@ class Node:
         match event:
             case DigestSeen():
                 self.anti_entropy.compare_digest(event.peer, event.digest, now)
+            case LinkCut():
+                self.routes.check(event.id, now)
+                self._events.append(event)
             case StreamProbe():
+                self.routes.check(event.target, now)
                 if (address := self.address_of(event.target)) is not None:
                     self._events.append(StreamProbeWanted(event.target, address, event.nonce))
             case MemberDegraded(degraded=True):

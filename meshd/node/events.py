@@ -53,6 +53,16 @@ class PathChanged(msgspec.Struct, frozen=True):
     peer: HostId
 
 
+class RouteChanged(msgspec.Struct, frozen=True):
+    """The way in which this host reaches ``peer`` has changed. See Routes.reach."""
+
+    peer: HostId
+
+
+class TopologyChanged(msgspec.Struct, frozen=True):
+    """Routes.topology has changed, so the kernel must be updated."""
+
+
 class RingChanged(msgspec.Struct, frozen=True):
     """The keyring has changed and must be saved. ``rotated`` is true if the key used for sending changed."""
 
@@ -96,6 +106,8 @@ NodeEvent = (
     | StreamProbeWanted
     | Received
     | PathChanged
+    | RouteChanged
+    | TopologyChanged
     | RingChanged
     | JoinAsked
     | Refused

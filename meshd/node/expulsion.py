@@ -25,15 +25,25 @@ def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> l
     """Return the hosts that stay in the cluster after an expulsion, and so get the new ring key.
 
     A failed host at the expelled host's address is excluded, as it may be an earlier installation of the same
-    machine.
+    machine. Behind NAT, many sites use the same private addresses, so the NIC must be the same too.
     """
     address = node.swim.members[expelled].address
     return [
         member
         for member in remaining(node)
         if member.id not in (expelled, *without)
-        and not (member.state == State.FAILED and member.address == address)
+        and not (
+            member.state == State.FAILED and member.address == address and _may_be_one(node, member, expelled)
+        )
     ]
+
+
+def _may_be_one(node: Node, member: Member, other: HostId) -> bool:
+    """Return whether two hosts with the same address may be the same machine."""
+    if not (member.facts.hidden or node.swim.members[other].facts.hidden):
+        return True
+    facts = (node.store.body(Kind.HOST, host) for host in (member.id, other))
+    return len({each.hardware for each in facts if isinstance(each, HostFacts) and each.hardware}) < 2
 
 
 def build_roll(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:

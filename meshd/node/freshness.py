@@ -47,7 +47,7 @@ class Freshness:
     @property
     def incomplete(self) -> bool:
         """Whether this host has never had all of its cluster's records."""
-        return bool(self._own_entry())
+        return self._me in self._hosts_to_compare()
 
     def start_empty(self, now: float) -> None:
         """Note that this host has started without records."""
@@ -64,7 +64,7 @@ class Freshness:
 
     def compared(self, peer: HostId, now: float) -> None:
         """Note that this host has all of a peer's records. After enough such peers, it may grant again."""
-        if self._hosts_to_compare() != self._own_entry():
+        if self._hosts_to_compare() not in ((), (self._me,)):
             self._compared.add(peer)
             if not self._pending():
                 self._write(self._own_entry(), now)

@@ -48,6 +48,8 @@ class HelloSchedule:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` is due."""
+        if not self._retries:
+            return self._join_at
         return min([self._join_at, *(at for at, _ in self._retries.values())])
 
     def restart(self, now: float) -> None:

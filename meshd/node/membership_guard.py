@@ -52,6 +52,7 @@ class _Node(Protocol):
     def emit(self, *events: NodeEvent) -> None: ...
     def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
     def update_peer(self, item: Item, now: float) -> None: ...
+    def follow_member(self, host: HostId, now: float) -> None: ...
 
 
 class MembershipGuard:
@@ -144,6 +145,7 @@ class MembershipGuard:
             self._store.excluded_hosts.discard(host)
             self._node.update_peer(self.effective_member_record(record), now)
             self._swim.readmit(self.effective_member_record(record), now)
+            self._node.follow_member(host, now)
         else:
             self._node.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
             self._mark_left(host, now)
@@ -154,6 +156,7 @@ class MembershipGuard:
             left = member.item(Rank.LEFT)
             self._swim.observe(left, now)
             self._node.update_peer(left, now)
+            self._node.follow_member(host, now)
 
     def _note_expelled(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""

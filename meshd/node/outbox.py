@@ -61,6 +61,8 @@ class Outbox:
         self._tokens = min(NEWS_BURST_BYTES, self._tokens + (now - self._filled_at) * NEWS_BYTES_PER_S)
         self._filled_at = now
         sent: list[tuple[HostId, bytes]] = []
+        if not self._queues:
+            return sent
         for kind in ("own", "relayed"):  # this host's updates go to all hosts before any forwarded updates do
             for host, queue in self._queues.items():
                 while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):

@@ -218,6 +218,8 @@ class PathMtu:
     # --- outputs --------------------------------------------------------------------------------------------
     def deadline(self) -> float:
         """When ``tick`` is to be called next."""
+        if not (self._recheck_at or self._rounds):
+            return self._next_at
         return min(
             [self._next_at, *self._recheck_at.values(), *(found.until for found in self._rounds.values())]
         )

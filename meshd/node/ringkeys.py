@@ -77,6 +77,7 @@ class RingKeys:
         self._current = VersionedKey(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
         # The former ring keys that are still accepted, each with its expiry time.
         self._former_keys = dict.fromkeys(ring.keys[1:], math.inf)
+        self._ring = ring  # the last result of ``ring``
         self._use_at = now
         self._public_keys: dict[HostId, bytes] = {}
         self._requests: OrderedDict[bytes, _SentRequest] = OrderedDict()
@@ -96,13 +97,16 @@ class RingKeys:
 
     def ring(self, now: float) -> Keyring:
         """Return the ring keys that this host accepts. The first is the key to encrypt with."""
+        if not self._former_keys and self._use_at == math.inf and self._ring.keys == (self._current.key,):
+            return self._ring  # the usual case, which every datagram asks for
         self._former_keys = {key: until for key, until in self._former_keys.items() if until > now}
         keys = [self._current.key, *self._former_keys]
         if now >= self._use_at:
             self._use_at = math.inf
         if self._use_at < math.inf and self._former_keys:
             keys[:2] = keys[1], keys[0]
-        return Keyring(tuple(keys[:RING_KEYS_MAX]))
+        self._ring = Keyring(tuple(keys[:RING_KEYS_MAX]))
+        return self._ring
 
     def deadline(self) -> float:
         """When the keyring next changes or a key request is due, in monotonic seconds; may be inf."""

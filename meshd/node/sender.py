@@ -60,6 +60,10 @@ class Sender:
         if self._sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(msg.News((item,)))]), now)
 
+    def send_at(self, host: HostId, message: msg.Message, address: Address, now: float) -> None:
+        """Send one message to a host at ``address``, instead of the address that is in use for it."""
+        self._seal(host, join([encode_message(message)]), now, address)
+
     def send_mtu_probe(self, probe: Probe) -> None:
         """Queue an MTU probe, padded so that its IP packet has the probe's size.
 
@@ -82,8 +86,8 @@ class Sender:
         self.datagrams.clear()
         self.mtu_probes.clear()
 
-    def _seal(self, host: HostId, plaintext: bytes, now: float) -> None:
-        address = self._address_of(host)
+    def _seal(self, host: HostId, plaintext: bytes, now: float, address: Address | None = None) -> None:
+        address = address or self._address_of(host)
         if address is None:
             self._counters["no address"] += 1
         elif self._sealer.session_of(host) is None:

@@ -117,12 +117,17 @@ def ruleset(log_group: int) -> Ruleset:
     )
 
 
-def elements(rules: Ruleset, mac: bytes, device: str, limit: Limit) -> Elements:
-    """Return the nftables set elements that apply ``limit`` to a MAC behind the VXLAN device ``device``."""
-    found = {
-        rules.key(f"mss{version}", mac): rules.value(f"mss{version}", limit.room - headers)
+def mss_elements(rules: Ruleset, mac: bytes, room: int) -> Elements:
+    """Return the nftables set elements that fit a MAC's new TCP connections to packets of ``room`` bytes."""
+    return {
+        rules.key(f"mss{version}", mac): rules.value(f"mss{version}", room - headers)
         for version, headers in HEADER_BYTES.items()
     }
+
+
+def elements(rules: Ruleset, mac: bytes, device: str, limit: Limit) -> Elements:
+    """Return the nftables set elements that apply ``limit`` to a MAC behind the VXLAN device ``device``."""
+    found = mss_elements(rules, mac, limit.room)
     if limit.needs_errors:
         found[rules.key("limited", mac)] = b""
     if limit.encrypted:

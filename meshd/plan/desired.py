@@ -132,8 +132,12 @@ def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
 
 
 def member_elements(view: View) -> Elements:
-    """Return the nftables set elements that accept VXLAN packets from all known hosts, even failed ones."""
-    return firewall.member_elements(facts.vtep for facts in view.hosts.values())
+    """Return the nftables set elements that accept VXLAN packets from all known hosts, even failed ones.
+
+    Hosts beyond NAT or a relay are left out, because any machine on this host's LAN may have their address.
+    """
+    indirect = view.topology.indirect
+    return firewall.member_elements(facts.vtep for host, facts in view.hosts.items() if host not in indirect)
 
 
 def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:

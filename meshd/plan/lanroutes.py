@@ -24,7 +24,9 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
     taken = {ip for id_ in local for ip in members[id_].ips}
     found: dict[bytes, Route] = {}
     for _, endpoint in sorted(members.items()):
-        gateways = _gateways(own_hops, endpoint.next_hops) if endpoint.host != view.me else {}
+        # Another site's LAN may have the same subnet as this one.
+        on_lan = endpoint.host != view.me and endpoint.host not in view.topology.indirect
+        gateways = _gateways(own_hops, endpoint.next_hops) if on_lan else {}
         for ip in endpoint.ips:
             if len(ip) in gateways and ip not in taken:
                 found[ip] = Route(parent, ip, b"", via=gateways[len(ip)], metric=view.vxlan_port)

@@ -38,6 +38,9 @@ NAME_TABLE = 7953
 Only the name server's answers use it, and packets that such a network sends to its own services.
 """
 
+RECEIVED_TABLE = 7955
+"""The routing table that only received IPv4 packets use. hosts/pathlimits.py says why it is needed."""
+
 OWN_MARKS = range(0x1000, 0x4000)
 """The marks of the packets that this host sends into a network for services: health checks, and replies to
 clients that another host forwards. A firewall that denies outgoing traffic gets accept rules for them."""

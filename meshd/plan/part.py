@@ -24,6 +24,7 @@ WHY_FAMILY = (
     "its host's VXLAN address is in a different IP family from this host's, and one VXLAN device cannot "
     "serve both"
 )
+WHY_INDIRECT = "NAT or a relay is between its host and this one, and only encrypted networks can cross those"
 WHY_TAKEN = (
     "another endpoint of this network has the same address or MAC and keeps the FDB and neighbour entries: "
     "detach one of the two and attach it again"
@@ -167,13 +168,14 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
         return WHY_HOST_UNKNOWN
     if host in view.long_failed:
         return None
-    if facts.vtep == own_vtep:
+    indirect = host in view.topology.indirect  # its address may then be a private one of another site
+    if facts.vtep == own_vtep and not indirect:
         return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
     if is_encrypted(view.networks[part.id]):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
     if len(facts.vtep) != len(own_vtep):
         return WHY_FAMILY
-    return FdbTarget(dst=facts.vtep)
+    return WHY_INDIRECT if indirect else FdbTarget(dst=facts.vtep)
 
 
 def add_service(part: Part, network: Network, id_: bytes, service: Service) -> Kernel:

@@ -4,6 +4,10 @@ The tunnel carries the VXLAN packets of all encrypted networks through a single 
 tunnel address is derived from its id, and those networks' VXLAN devices use tunnel addresses at both ends.
 Two independent barriers keep the packets off every other interface: routes (kernel/wireguard/barrier.py) and
 a firewall rule (firewall.py).
+
+A relay has a second prefix in the tunnel, in which every host has an address. To reach a peer through the
+relay, a host makes the peer's address in that prefix its WireGuard endpoint. The encrypted packet then enters
+the device again, and the relay's kernel forwards it without being able to read it.
 """
 
 from collections.abc import Container, Iterator, Mapping
@@ -14,11 +18,13 @@ from meshd.config import MTU_DEFAULT, VXLAN_PORT
 from meshd.model import HostFacts, HostId, text_ip
 from meshd.plan import names
 from meshd.plan.objects import Finding
+from meshd.plan.topology import Topology
 from meshd.state.networks.encrypted import tunnel_room
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
 PREFIX_BITS = 80  # a tunnel address is SITE, 32 bits of the cluster's id, and 48 bits of the host's id
 _ID_BYTES = 6
+_RELAY_BYTES = 4  # in a relay's prefix, this much of its id takes the place of the cluster's
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
 ENABLE_IPV6 = "sysctl -w net.ipv6.conf.all.disable_ipv6=0"
@@ -29,14 +35,26 @@ KEEPALIVE_S = 25  # NAT routers may forget an idle UDP flow after 30 s
 SILENT_S = 180  # WireGuard's session lifetime; it normally repeats the handshake every two minutes
 
 
+Allowed = frozenset[tuple[bytes, int]]
+"""Packed prefixes with their lengths."""
+
+
 class Peer(msgspec.Struct, frozen=True, gc=False):
     """The desired WireGuard settings for another host."""
 
-    address: bytes  # the only source address that the peer may use inside the tunnel
-    endpoint: bytes  # the peer's underlay address
+    address: bytes  # the peer's address inside the tunnel
+    endpoint: bytes  # the peer's underlay address, or its address at a relay; b"" leaves it as it is
     port: int
     keepalive: int = 0
     source: bytes = b""  # this host's underlay address. If it changes, the peer must be configured again
+    # True if the peer is behind NAT. ``endpoint`` is then only a guess, and WireGuard knows better.
+    roams: bool = False
+    relayed: Allowed = frozenset()  # further allowed addresses, if the peer or this host is a relay
+
+    @property
+    def allowed(self) -> Allowed:
+        """The source addresses that the peer may use inside the tunnel."""
+        return self.relayed | {(self.address, 8 * len(self.address))}
 
 
 class Device(msgspec.Struct, frozen=True):
@@ -63,6 +81,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     # True if only networks without a record need the tunnel. Their VXLAN devices are left as they are, so
     # they may still use the tunnel of this host's former identity.
     only_kept: bool = False
+    relayed: frozenset[bytes] = frozenset()  # this host's addresses in the relays' prefixes
 
     @property
     def prefix(self) -> bytes:
@@ -73,12 +92,13 @@ class Tunnel(msgspec.Struct, frozen=True):
 class PeerState(msgspec.Struct, frozen=True, gc=False):
     """A WireGuard peer as the kernel reports it."""
 
-    address: bytes
+    address: bytes  # the peer's only allowed address; b"" if it has several
     # The peer's underlay address. It may be newer than the peer's record, because WireGuard tracks roaming.
     endpoint: bytes
     port: int
     keepalive: int
     silent_s: float  # seconds since the last handshake
+    several: Allowed = frozenset()  # the peer's allowed addresses, if it has more than one
 
 
 class TunnelState(msgspec.Struct, frozen=True):
@@ -87,6 +107,7 @@ class TunnelState(msgspec.Struct, frozen=True):
     device: Device | None = None  # None if the device does not exist
     routes: frozenset[str] = frozenset()  # which of the tunnel's address, routes and routing rule exist
     peers: Mapping[bytes, PeerState] = {}
+    relayed: frozenset[bytes] = frozenset()  # the device's addresses in relays' prefixes
 
 
 ADDRESS = "address"  # this host's address on the WireGuard device
@@ -108,6 +129,9 @@ class Steps(msgspec.Struct, frozen=True):
     routes: tuple[str, ...] = ()
     peers: Mapping[bytes, Peer] = {}
     removed: tuple[bytes, ...] = ()
+    # This host's addresses in relays' prefixes that must be added, and those that must be deleted.
+    new_addresses: frozenset[bytes] = frozenset()
+    old_addresses: frozenset[bytes] = frozenset()
 
     def __bool__(self) -> bool:
         return self != Steps()
@@ -123,6 +147,16 @@ def address(cluster: str, host: HostId) -> bytes:
     return SITE + bytes.fromhex(cluster) + host[:_ID_BYTES]
 
 
+def relayed(relay: HostId, host: HostId) -> bytes:
+    """Return the packed address at which ``relay`` forwards packets to ``host``, inside the tunnel."""
+    return SITE + relay[:_RELAY_BYTES] + host[:_ID_BYTES]
+
+
+def relay_prefix(relay: HostId) -> bytes:
+    """Return the network address of the prefix that ``relay`` forwards."""
+    return prefix(relayed(relay, relay))
+
+
 def wanted(
     me: HostId,
     key: bytes,
@@ -130,6 +164,7 @@ def wanted(
     cluster: str,
     hosts: Mapping[HostId, HostFacts],
     called: Container[HostId] = (),
+    topology: Topology | None = None,
 ) -> Tunnel | None:
     """Return the desired tunnel, or None until this host's own record is known.
 
@@ -139,25 +174,35 @@ def wanted(
     All ``hosts`` become peers, so that WireGuard already knows a host's key when that host starts using a
     network. If this host is behind NAT, ``called`` holds the hosts that share an encrypted network with it.
     They get keepalives, because they can reach this host only if it sends first and keeps sending.
+    ``topology`` has the paths that lead through NAT or a relay.
     """
     mine = hosts.get(me)
     if mine is None:
         return None
-    peers = {
-        facts.tunnel: Peer(
-            address(cluster, host),
-            facts.vtep,
-            facts.tunnel_port,
-            KEEPALIVE_S if host in called else 0,
-            mine.vtep,
-        )
-        for host, facts in hosts.items()
-        if host != me and facts.tunnel not in (b"", key)
-    }
+    topology, peers = topology or Topology(), {}
+    for host, facts in hosts.items():
+        if host != me and facts.tunnel not in (b"", key):
+            keepalive = KEEPALIVE_S if host in called or host in topology.keepalive else 0
+            peer = Peer(address(cluster, host), facts.vtep, facts.tunnel_port, keepalive, mine.vtep)
+            peers[facts.tunnel] = _rerouted(peer, me, host, topology) if topology.uses_tunnel else peer
     mtu = max(MTU_MIN, tunnel_room(mine.underlay_mtu or MTU_DEFAULT, mine.vtep))
     device = Device(names.alias(cluster, me), mtu, key, port)
     sink = names.sink(me), names.sink_peer(me)
-    return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port)
+    own = frozenset(relayed(relay, me) for relay in topology.relays)
+    return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port, relayed=own)
+
+
+def _rerouted(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
+    """Adapt a peer's settings to NAT and relays."""
+    allowed = {(relay_prefix(host), PREFIX_BITS)} if host in topology.relays else set()
+    if me in topology.relays:
+        allowed.add((relayed(me, host), 128))
+    endpoint, roams = topology.seen_at.get(host, peer.endpoint), False
+    if host in topology.via:
+        endpoint = relayed(topology.via[host], host)
+    elif host in topology.seen_at:
+        roams = len(endpoint) in (0, len(peer.endpoint))  # the other IP version is not NAT's doing
+    return msgspec.structs.replace(peer, endpoint=endpoint, roams=roams, relayed=frozenset(allowed))
 
 
 def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> Steps:
@@ -167,22 +212,48 @@ def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bo
     removed only if ``deletions`` is true. So a daemon that has lost its state does not disconnect any host.
     """
     known = told.peers if told is not None else {}
+    relays = {*map(prefix, want.relayed)}
+    updates = (
+        (key, _update(peer, known.get(key), seen.peers.get(key), relays)) for key, peer in want.peers.items()
+    )
     return Steps(
         device=seen.device != want.device,
         routes=tuple(route for route in ROUTES if route not in seen.routes),
-        peers={
-            key: peer
-            for key, peer in want.peers.items()
-            if known.get(key, peer) != peer or _differs(peer, seen.peers.get(key))
-        },
+        peers={key: update for key, update in updates if update is not None},
         removed=tuple(key for key in seen.peers if key not in want.peers and (deletions or key in known)),
+        new_addresses=want.relayed - seen.relayed,
+        old_addresses=seen.relayed - want.relayed if deletions or told is not None else frozenset(),
     )
 
 
-def _differs(peer: Peer, seen: PeerState | None) -> bool:
-    if seen is None or (seen.address, seen.keepalive) != (peer.address, peer.keepalive):
+def _update(peer: Peer, told: Peer | None, seen: PeerState | None, relays: Container[bytes]) -> Peer | None:
+    """Return the settings to write for a peer, if any. An endpoint that WireGuard has learned is kept.
+
+    ``relays`` holds the prefixes of the hosts that relay.
+    """
+    if seen is None or _needs_endpoint(peer, told or peer, seen, relays):
+        return peer
+    allowed = seen.several == peer.allowed if peer.relayed else seen.address == peer.address
+    if allowed and seen.keepalive == peer.keepalive:
+        return None
+    return _without_endpoint(peer)
+
+
+def _without_endpoint(peer: Peer) -> Peer:
+    return msgspec.structs.replace(peer, endpoint=b"")
+
+
+def _needs_endpoint(peer: Peer, told: Peer, seen: PeerState, relays: Container[bytes]) -> bool:
+    if not peer.endpoint:
+        return False
+    if not peer.roams and (told.endpoint, told.port, told.source) != (peer.endpoint, peer.port, peer.source):
         return True
-    return (seen.endpoint, seen.port) != (peer.endpoint, peer.port) and seen.silent_s > SILENT_S
+    if (seen.endpoint, seen.port) == (peer.endpoint, peer.port):
+        return False
+    # A late packet may have moved the peer back to a relay, away from one, or to one that has since stopped.
+    relayed = seen.endpoint.startswith(SITE)
+    misled = relayed != peer.endpoint.startswith(SITE) or (relayed and prefix(seen.endpoint) not in relays)
+    return (misled and not peer.roams) or not seen.endpoint or seen.silent_s > SILENT_S
 
 
 def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
@@ -212,7 +283,16 @@ def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     }
     for route in todo.routes:
         yield Finding(*told[route], "not in the kernel")
-    for peer in todo.peers.values():
+    for own in sorted(todo.new_addresses):
+        yield Finding("addr", f"{text_ip(own)}/{PREFIX_BITS} {device}", "not in the kernel")
+    for key, peer in todo.peers.items():
+        # That NAT has changed the port of a host which is off is not a fault.
+        if (
+            peer.roams
+            and key in seen.peers
+            and _update(_without_endpoint(peer), None, seen.peers[key], ()) is None
+        ):
+            continue
         yield Finding(
             "peer", f"{text_ip(peer.address)} {device}", "not in the kernel, or configured differently"
         )

@@ -21,6 +21,7 @@ from meshd.model import (
     NetworkId,
     Service,
 )
+from meshd.plan.topology import Topology
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -52,6 +53,7 @@ class View(msgspec.Struct, frozen=True):
     bridge_netfilter: bool = False  # the kernel has br_netfilter
     services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
+    topology: Topology = Topology()  # the paths that lead through NAT or a relay
 
     def frozen(self) -> "View":
         """Return a view with copies of the mappings, for use on another thread.

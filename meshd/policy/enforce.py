@@ -100,9 +100,10 @@ class Enforcer:
             full = FULL(
                 "isolated endpoints have more flows than this host can remember, so some are forgotten early "
                 "or dropped",
-                "stop the container that opens them; to count the flows by endpoint id",
-                remedy=f"nft list table bridge {table} | grep -oP '\"{names.VETH}\\K\\w+' "
-                "| sort | uniq -c | sort -rn | head",
+                "stop the container that opens them; on any host, this counts the flows that its "
+                "containers have opened, by endpoint id",
+                remedy=f"nft list table bridge {table} | sed -n '/set m_.*_out[46] /,/^$/p' "
+                f"| grep -oP '\"{names.VETH}\\K\\w+' | sort | uniq -c | sort -rn | head",
             )
         for kind, alarm in ((REFUSED, refused), (LOST, lost), (FULL, full)):
             cluster.alarms.update(kind, alarm)

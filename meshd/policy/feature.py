@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from meshd.clients.context import ClientContext
 from meshd.dns.records import StaticNames
 from meshd.dns.server import Resolver
 from meshd.endpoints.adoption import Adoption
@@ -57,6 +58,7 @@ class PolicyFeature(Feature):
         adoption: Adoption,
         service_ctx: ServiceContext,
         declarations: Declarations,
+        client_ctx: ClientContext,
         other: OtherPolicy,
     ) -> None:
         self.other = other
@@ -77,7 +79,14 @@ class PolicyFeature(Feature):
         self.handover = Handover()
         self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
         self.apply_ctx = ApplyContext(
-            cluster, cluster_lock, self.editor, self.policy_ctx, service_ctx, declarations, static_names
+            cluster,
+            cluster_lock,
+            self.editor,
+            self.policy_ctx,
+            service_ctx,
+            declarations,
+            static_names,
+            client_ctx,
         )
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of

@@ -16,6 +16,7 @@ from meshd.policy.portroles import ROLE_SETS
 from meshd.policy.tables import PolicyTables, port_of
 from meshd.policy.tracking import HALF_CLOSED, IDLE_S, LASTING, LASTING_MAX
 from meshd.policy.words import OUT
+from meshd.runtime import wakeups
 from meshd.runtime.reconcile import Reconciler
 
 log = structlog.get_logger()
@@ -62,7 +63,7 @@ class Tracker:
                     await self._step()
                 except KernelError as error:
                     log.debug("the tracked connections could not be read", error=error.what)
-                with trio.move_on_after(LISTEN_S):
+                with trio.move_on_at(wakeups.after(LISTEN_S)):
                     await self._wake.wait()
                 self._wake = trio.Event()
         finally:

@@ -186,6 +186,7 @@ class Cluster(LiveTables):
             bridges=self.bridges,
             unrecorded_networks=self.kept,
             bridge_netfilter=self.bridge_netfilter,
+            topology=self.node.routes.topology,
         )
         for extend in self.hooks.extend_view:
             view = extend(view)
@@ -208,19 +209,27 @@ class Cluster(LiveTables):
         return {*self.endpoints.networks_of(self.me)}.union(*(each() for each in self.hooks.networks_in_use))
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
-        """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
+        """Return the desired state of the WireGuard tunnel, or None if this host does not need it.
 
         ``coming`` lists networks that count as in use because an endpoint is being attached to them.
         """
         here = {*self.networks_in_use(), *coming}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
-        if not encrypted and not self._keeps_tunnel:
+        topology = self.node.routes.topology
+        if not (encrypted or topology.needs_tunnel or self._keeps_tunnel):
             return None
-        behind_nat = self.settings.gossip.advertise is not None
-        called = {host for id_ in encrypted for host in self.endpoints.hosts_on(id_)} if behind_nat else ()
+        called = self._callers(encrypted) if self.settings.gossip.advertise is not None else ()
         port = self.settings.wireguard.port
-        wanted = tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
-        return wanted if encrypted or wanted is None else msgspec.structs.replace(wanted, only_kept=True)
+        wanted = tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called, topology)
+        if wanted is not None and self._keeps_tunnel and not encrypted:
+            return msgspec.structs.replace(wanted, only_kept=True)
+        return wanted
+
+    def _callers(self, networks: list[NetworkId]) -> set[HostId]:
+        """Return the hosts that may send to this one on ``networks``: all, if a service is published."""
+        if any(map(self.view().served.get, networks)):
+            return {*self.hosts}
+        return {host for id_ in networks for host in self.endpoints.hosts_on(id_)}
 
     def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
         """Keep the devices of these networks in the kernel, although the networks have no record.
@@ -251,8 +260,10 @@ class Cluster(LiveTables):
                 self.disk.compact_soon()
             case AdmissionChanged():
                 self.follow_host(event.host)
-            case SyncWanted():
+            case SyncWanted() if len(self.members) > 1:
                 self.tasks.spawn(self.peers.streams.sync, event.peer, event.address)
+            case SyncWanted():
+                self.tasks.spawn(self._first_sync, event.peer, event.address)
             case FetchWanted():
                 self.tasks.spawn(self.peers.streams.fetch, event.peer, event.address, event.keys)
             case StreamProbeWanted():
@@ -260,6 +271,13 @@ class Cluster(LiveTables):
             case Renewed():
                 self.peers.streams.drop()
         self.hooks.on_event(event)
+
+    async def _first_sync(self, peer: HostId, address: Address) -> None:
+        for allows in self.hooks.allows_first_sync:
+            if not await allows(peer, address):
+                self.node.anti_entropy.sync_declined(peer, self.clock.now())
+                return
+        await self.peers.streams.sync(peer, address)
 
     def _changed(self, event: Changed) -> None:
         change = event.change

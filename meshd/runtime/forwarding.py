@@ -10,6 +10,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.openings import Edit, Openings, named
 from meshd.kernel.host.transit import Transit
 from meshd.model import Network
+from meshd.plan import names
 from meshd.plan.changes.kinds import Named
 from meshd.plan.objects import Finding
 from meshd.plan.view import View
@@ -29,9 +30,11 @@ class ForwardingManager:
         self._transit = transit
         self._in_use = False  # whether this host has any of meshd's bridges
         self._may_open = False  # the setting open_forward
+        self.relay_device = ""  # the name of the tunnel, while this host relays for others
         # The IP versions for which forwarding has been turned on, if it was off. That is done only once, so
         # that the operator can turn it off. An alarm then says so.
         self._enabled: set[int] = set()
+        self._for_networks: set[int] = set()  # the IP versions that a network has needed since the start
         self._reports: deque[object] = deque()
         self.failed = False  # whether the last attempt to read or write the rules failed
         self.blocked: dict[Named, KernelError] = {}  # the forward chains that meshd could not open, and why
@@ -41,23 +44,33 @@ class ForwardingManager:
 
         ``in_use`` says whether this host has any of meshd's bridges.
         """
+        relay_device = names.tunnel(view.me) if view.me in view.topology.relays else ""
+        self._transit.relay_device = self._openings.relay_device = relay_device
+        if len(self._for_networks) < 2:
+            self._for_networks |= {
+                6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets
+            }
+        if self.relay_device and not relay_device and 6 not in self._for_networks:
+            self._enabled.discard(6)
+            with self._logging_errors():
+                self._transit.disable(6)
         if view.enable_forwarding and len(self._enabled) < 2:
-            versions = {6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets}
-            for version in versions - self._enabled:
+            for version in (self._for_networks | ({6} if relay_device else set())) - self._enabled:
                 try:
                     self._transit.enable(version)
                     self._enabled.add(version)
                 except KernelError as error:
                     log.warning("IP forwarding stays off", error=error.what, seldom=True)
-        if (in_use, view.open_forward) != (self._in_use, self._may_open):
-            self._in_use, self._may_open = in_use, view.open_forward
+        if (in_use, view.open_forward, relay_device) != (self._in_use, self._may_open, self.relay_device):
+            self._in_use, self._may_open, self.relay_device = in_use, view.open_forward, relay_device
             self.repair()
 
     def repair(self) -> list[Named]:
         """Follow other programs' changes, and return the rules that one of them had removed."""
         self.failed, repaired, internal = False, [], None
         with self._logging_errors():
-            edits = self._openings.ensure("forward", wanted=self._in_use and self._may_open)
+            forwards = self._in_use or bool(self.relay_device)
+            edits = self._openings.ensure("forward", wanted=forwards and self._may_open)
             self._note_edits(edits)
             repaired += [named(chain) for chain, kind in edits if kind == "restored"]
             internal = self._openings.unfiltered_bridges() if self._in_use else set()

@@ -21,8 +21,9 @@ import trio
 from meshd.config import DATAGRAM_MAX_BYTES
 from meshd.errors import ConfigError
 from meshd.kernel.netlink.netlink import enlarge_receive_buffer
-from meshd.model import Address
+from meshd.model import Address, HostId
 from meshd.node import Node, NodeEvent
+from meshd.plan import tunnel
 from meshd.runtime import sockets, wakeups
 from meshd.runtime.watchdog import Heartbeat
 from meshd.wire import filter as packet_filter
@@ -71,6 +72,23 @@ def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)
 
 
+def _realm(address: Address) -> bytes:
+    """Return a key that two addresses share if a socket on one can send to the other."""
+    packed = address.packed
+    return tunnel.prefix(packed) if packed.startswith(tunnel.SITE) else bytes([len(packed)])
+
+
+def _dont_fragment(sock: socket.socket) -> list[tuple[int, int, int]]:
+    """Return the socket options that forbid fragmentation."""
+    if sock.family == socket.AF_INET:
+        return [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
+    # IPv6 fragments at the sender unless DONTFRAG is set.
+    return [
+        (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
+        (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
+    ]
+
+
 class Gossip:
     """Drives one Node with a UDP socket and a timer."""
 
@@ -94,15 +112,8 @@ class Gossip:
         # The tag of this host's session, which a datagram must carry to pass the socket filter.
         self._tag = b""
         self._receive_bytes = DATAGRAM_MAX_BYTES
-        self._dont_fragment_options = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
-        if sock.family == socket.AF_INET6:  # IPv6 fragments at the sender unless DONTFRAG is set
-            self._dont_fragment_options = [
-                (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
-                (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
-            ]
-        self._default_options = [
-            (level, name, sock.getsockopt(level, name)) for level, name, _ in self._dont_fragment_options
-        ]
+        self._realm = bytes([4 if sock.family == socket.AF_INET else 16])
+        self._others: dict[bytes, socket.socket] = {}  # the sockets of ``also_use``, by realm
 
     def now(self) -> float:
         """Return monotonic seconds. This is the only clock that the core sees."""
@@ -112,6 +123,11 @@ class Gossip:
         """Return the last send error if it happened within SEND_ERROR_TOLD_S, otherwise an empty string."""
         when, what = self._last_send_error
         return what if self.now() - when < SEND_ERROR_TOLD_S else ""
+
+    @property
+    def bound(self) -> Address:
+        """The local address of the main socket."""
+        return Address(*self._sock.getsockname()[:2])
 
     def underlay(self, mtu: int) -> None:
         """Set the underlay's MTU, which limits the size of the path MTU probes that are sent and received."""
@@ -124,6 +140,31 @@ class Gossip:
         before, self._sock = self._sock, sock
         trio.lowlevel.notify_closing(before)
         before.close()
+
+    async def also_use(self, sock: socket.socket) -> None:
+        """Use a further socket until cancelled: one inside the tunnel, or one of the other IP version."""
+        realm = _realm(Address(*sock.getsockname()[:2]))
+        keep_junk_out(sock, self.node.sealer.tag)
+        self._others[realm] = sock
+        try:
+            while True:
+                await trio.lowlevel.wait_readable(sock)
+                self._read(sock)
+                self.pump()
+        finally:
+            if self._others.get(realm) is sock:
+                del self._others[realm]
+
+    def stream_ends(self, peer: HostId, usual: Address) -> tuple[str, Address]:
+        """Return the local and the remote address for a TCP stream to a peer. Raises OSError."""
+        address = self.node.routes.stream_address(peer, usual)
+        if (sock := self._socket_for(address)) is None:
+            raise OSError(errno.ENETUNREACH, f"this host has no address from which it can reach {address}")
+        return sock.getsockname()[0], address
+
+    def _socket_for(self, address: Address) -> socket.socket | None:
+        realm = _realm(address)
+        return self._sock if realm == self._realm else self._others.get(realm)
 
     def pump(self) -> None:
         """Send the gossip core's datagrams, dispatch its events and re-arm the timer.
@@ -144,22 +185,28 @@ class Gossip:
                 # drop the replies.
                 if self._tag != self.node.sealer.tag:
                     self._tag = self.node.sealer.tag
-                    keep_junk_out(self._sock, self._tag)
+                    for sock in (self._sock, *self._others.values()):
+                        keep_junk_out(sock, self._tag)
                 if probes:
                     self._send_unfragmented(probes)
                 for datagram, address in datagrams:
-                    self._send(datagram, address)
+                    self.send(datagram, address)
                 for event in events:
                     self._on_event(event)
         finally:
             self._pumping = False
         self._arm()
 
-    def _send(self, datagram: bytes, address: Address) -> None:
+    def send(self, datagram: bytes, address: Address) -> None:
+        """Send a datagram from the socket that can reach ``address``. Without such a socket, it is lost."""
+        if (sock := self._socket_for(address)) is None:
+            return
         try:
-            self._sock.sendto(datagram, tuple(address))
+            sock.sendto(datagram, tuple(address))
             self.sent += 1
         except OSError as error:  # full buffer or no route; gossip recovers as from any lost datagram
+            if address.packed.startswith(tunnel.SITE) or self.node.routes.is_elsewhere(address):
+                return  # such an address is only being tried
             self.send_errors += 1
             self.unsent_to = address
             times, words = self.send_errors, error.strerror
@@ -172,15 +219,17 @@ class Gossip:
 
         They use the gossip socket, so that filtering, keys and replies work as for any other datagram.
         """
-        for option in self._dont_fragment_options:
-            self._sock.setsockopt(*option)
-        try:
-            for datagram, address in probes:
-                with contextlib.suppress(OSError):
-                    self._sock.sendto(datagram, tuple(address))
-        finally:
-            for option in self._default_options:
-                self._sock.setsockopt(*option)
+        for datagram, address in probes:
+            if (sock := self._socket_for(address)) is None:
+                continue
+            options = _dont_fragment(sock)
+            before = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
+            for option in options:
+                sock.setsockopt(*option)
+            with contextlib.suppress(OSError):
+                sock.sendto(datagram, tuple(address))
+            for option in before:
+                sock.setsockopt(*option)
 
     async def run(
         self, woken: Callable[[float], None] = lambda late: None, every_s: float = math.inf
@@ -201,15 +250,15 @@ class Gossip:
                 await trio.lowlevel.wait_readable(self._sock)
             except trio.ClosedResourceError:  # ``rebind`` replaced the socket
                 continue
-            self._read()
+            self._read(self._sock)
             self.pump()
 
-    def _read(self) -> None:
+    def _read(self, sock: socket.socket) -> None:
         """Pass the datagrams that are waiting in the socket to the gossip core."""
         datagrams = []
         for _ in range(DRAIN_PACKETS):
             try:
-                datagram, source = self._sock.recvfrom(self._receive_bytes + 1)
+                datagram, source = sock.recvfrom(self._receive_bytes + 1)
             except BlockingIOError:
                 break
             except OSError:  # an ICMP error from an earlier send; nothing was received
@@ -228,7 +277,9 @@ class Gossip:
             with self._timer:  # ``pump`` can move the deadline during the sleep
                 await trio.sleep_forever()
             woken(self.now() - self._timer.deadline)
-            self._read()  # an answer that has arrived must not time out because the timer's task ran first
+            # An answer that has arrived must not time out because the timer's task ran first.
+            for sock in (self._sock, *self._others.values()):
+                self._read(sock)
             self.node.tick(self.now())
             self.pump()
             wakeups.follow_probes(self.node.swim.next_probe)

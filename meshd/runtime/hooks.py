@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from meshd.model import HostId, NetworkId
+from meshd.model import Address, HostId, NetworkId
 from meshd.node import Received
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.view import View
@@ -69,6 +69,11 @@ class Hooks:
     """Maps a message class (messages.py) to the handler for such messages from peers."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()
     """Background tasks. They start once the kernel's state is adopted, and run until the daemon stops."""
+    hand_over: Sequence[Callable[[bool], Awaitable[list[str]]]] = ()
+    """Functions that move this host's duties to other hosts, and return warnings about those that stay.
+
+    They run after a drain, and with the argument True before the host leaves the cluster or shuts down.
+    """
     on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
     """Functions that remove the feature's kernel objects after this host has left the cluster.
 
@@ -84,6 +89,8 @@ class Hooks:
     """Functions that name networks which this host needs even without an endpoint on them."""
     blocks_deletions: Sequence[Callable[[], bool]] = ()
     """While one of these functions returns True, the reconciler deletes no kernel objects."""
+    allows_first_sync: Sequence[Callable[[HostId, Address], Awaitable[bool]]] = ()
+    """Functions that run before a host that knows no member syncs with a peer. False prevents the sync."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Sequence[Handler] = ()
@@ -99,11 +106,13 @@ class Registry:
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
         self.tasks: list[Callable[[], Awaitable[None]]] = []
+        self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
         self.blocks_deletions: list[Callable[[], bool]] = []
+        self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
         self.queries: dict[str, Handler] = {}
 
@@ -114,13 +123,19 @@ class Registry:
         _extend(self._on_event, hooks.on_event)
         _extend(self._on_message, hooks.on_message)
         self.tasks += hooks.tasks
+        self._hand_over += hooks.hand_over
         self.on_leave += hooks.on_leave
         self.jobs += hooks.jobs
         self.extend_view += hooks.extend_view
         self.networks_in_use += hooks.networks_in_use
         self.blocks_deletions += hooks.blocks_deletions
+        self.allows_first_sync += hooks.allows_first_sync
         self.checks += hooks.checks
         self.queries |= {handler.query.name: handler for handler in hooks.queries}
+
+    async def hand_over(self, *, leaving: bool) -> list[str]:
+        """Let the features move this host's duties to other hosts. Return their warnings."""
+        return [warning for hand_over in self._hand_over for warning in await hand_over(leaving)]
 
     def index(self, change: Change) -> None:
         """Update the features' lookup tables."""

@@ -1,6 +1,6 @@
 """Passes changes to the features' nftables rulesets from the event loop to the kernel thread."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 
 from meshd.errors import KernelError
@@ -8,6 +8,7 @@ from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.model import Attachment, Endpoint, EndpointId
 from meshd.plan import barrier
 from meshd.plan.changes.kinds import Named
+from meshd.plan.elements import Element
 from meshd.plan.objects import Finding
 from meshd.plan.rulesets import Changes, Ruleset
 
@@ -39,6 +40,11 @@ class Rulesets:
     def tables(self, ruleset: Ruleset) -> RulesetTables:
         """Return the object that reads and writes a ruleset's nftables tables, for the kernel thread."""
         return self._tables[ruleset]
+
+    def elements(self) -> Iterator[tuple[str, Element]]:
+        """Yield the set elements that are kept in the kernel, by ruleset name. Runs in the kernel thread."""
+        for ruleset, tables in self._tables.items():
+            yield from ((ruleset.name, each) for some in (tables.wanted, tables.inherited) for each in some)
 
     def failed(self) -> int:
         """Return how many rulesets could not be written."""

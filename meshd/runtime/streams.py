@@ -9,21 +9,24 @@ sync opened by the host with the lower id continues.
 """
 
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from meshd.config import STREAM_RECORD_BYTES, SYNC_TIMEOUT_S
-from meshd.messages import Done, Message, News, Query, Reply, StreamPing, StreamPong, SyncOpen, Want
-from meshd.model import Address, HostId, Key
+from meshd.messages import Done, Message, News, Query, Reply, Stamps, StreamPing, StreamPong, SyncOpen, Want
+from meshd.model import Address, HostId, Item, Key, Kind, MemberFacts
 from meshd.node.sync import SyncSession, pages, wants
 from meshd.runtime.gossip import Gossip
 from meshd.spread import repair
+from meshd.state.store import Store
 from meshd.wire.codec import decode_messages, encode_message, join
 from meshd.wire.errors import WireError
+from meshd.wire.items import is_ip
 from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
@@ -64,8 +67,15 @@ class Streams:
     """Opens and accepts all of this host's streams."""
 
     def __init__(
-        self, gossip: Gossip, make_channel: ChannelMaker, listener: trio.SocketListener, answer: Answerer
+        self,
+        gossip: Gossip,
+        make_channel: ChannelMaker,
+        listener: trio.SocketListener,
+        answer: Answerer,
+        ends: Callable[[HostId, Address], tuple[str, Address]],
     ) -> None:
+        """``ends`` chooses a new stream's local and remote address, given the peer and its usual address."""
+        self._ends = ends
         self._gossip = gossip
         self._node = gossip.node
         self._make_channel = make_channel
@@ -89,6 +99,10 @@ class Streams:
             while True:
                 with trio.CancelScope() as self._accepting:
                     await trio.serve_listeners(self._serve_one, [self._listener], handler_nursery=handlers)
+
+    async def also_serve(self, listener: trio.SocketListener) -> None:
+        """Accept streams on a further listener until cancelled."""
+        await trio.serve_listeners(self._serve_one, [listener])
 
     def rebind(self, listener: trio.SocketListener) -> None:
         """Switch to another listener and close the old one. Open streams are not affected."""
@@ -251,6 +265,37 @@ class Streams:
         except FAILURES:
             return  # no answer: the failure detector will suspect the peer
 
+    async def ask_address(self, peer: HostId, address: Address) -> tuple[bytes, MemberFacts | None]:
+        """Return the packed address at which ``peer`` sees this host, and the peer's facts.
+
+        The address is empty if the peer's version does not tell it. Raises one of FAILURES.
+        """
+        facts = None
+        async with self._open(peer, address) as conversation:
+            await conversation.send([*wants([Key(Kind.MEMBER, peer)]), StreamPing(nonce=0)])
+            async for message in conversation:
+                match message:
+                    case News(items=[Item(body=MemberFacts() as found)]) if facts is None:
+                        facts = found
+                    case StreamPong():
+                        return message.seen if is_ip(message.seen) else b"", facts
+                    case _:
+                        break
+        raise WireError("out-of-turn")
+
+    async def read_records(self, peer: HostId, address: Address, kinds: Collection[int]) -> list[Item]:
+        """Return ``peer``'s records of these kinds, and store or send none. Raises one of FAILURES."""
+        found: list[Item] = []
+        session = SyncSession(Store(b""), peer, lambda items, _: found.extend(items))
+        async with self._open(peer, address) as conversation:
+            await conversation.send(session.open())
+            async for message in conversation:
+                await self._handle_sync_message(conversation, session, _only(kinds, message))
+                if session.finished:
+                    await conversation.finish()
+                    return found
+        raise WireError("cut-short")
+
     async def check(self, peer: HostId, address: Address) -> None:
         """Connect to ``peer`` only to find out whether TCP works. The result is in ``failures``."""
         with suppress(*FAILURES):
@@ -309,7 +354,7 @@ class Streams:
     async def _connect(self, peer: HostId, address: Address) -> trio.SocketStream:
         try:
             with trio.fail_after(STREAM_CONNECT_S):
-                here = self._listener.socket.getsockname()[0]  # the address by which peers know this host
+                here, address = self._ends(peer, address)
                 stream = await trio.open_tcp_stream(address.host, address.port, local_address=here)
         except FAILURES:
             self.failures[peer] = self.failures.pop(peer, 0) + 1
@@ -402,6 +447,13 @@ def _split_message(message: Message) -> Iterator[Message]:
         return
     for start in range(0, len(message.items), ITEMS_AT_ONCE):
         yield News(items=message.items[start : start + ITEMS_AT_ONCE])
+
+
+def _only(kinds: Collection[int], message: Message) -> Message:
+    """Drop the other kinds from a sync's list of records, so that they are not requested."""
+    if not isinstance(message, Stamps):
+        return message
+    return replace(message, stamps=tuple(stamp for stamp in message.stamps if stamp.kind in kinds))
 
 
 def _error_text(error: BaseException) -> str:

@@ -84,6 +84,16 @@ class Tables(ABC):
         left = {member.id for member in self.members.values() if member.state == State.LEFT}
         return self.forgotten.keys() | left
 
+    def at_different_sites(self, one: HostId, other: HostId) -> bool:
+        """Return whether two hosts may have the same address without being in conflict or the same machine.
+
+        Behind NAT, many sites use the same private addresses. Only the NIC then identifies a machine.
+        """
+        if not any(host in self.members and self.members[host].facts.hidden for host in (one, other)):
+            return False
+        first, second = (self.hosts[host].hardware if host in self.hosts else b"" for host in (one, other))
+        return not first or first != second
+
     def host_names(self, hosts: Iterable[HostId]) -> str:
         """Name the first few of ``hosts`` and count the rest, for a message."""
         return text_first(sorted(map(self.host_name, hosts)), HOSTS_NAMED)

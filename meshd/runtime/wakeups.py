@@ -7,11 +7,12 @@ import trio
 from meshd.config import PROBE_PERIOD_S
 
 _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
+_ROUNDING_S = 1e-6
 
 
 def follow_probes(starts: float) -> None:
     """Set the time of the next gossip probe, to which periodic work is aligned. Infinity is ignored."""
-    if math.isfinite(starts):
+    if math.isfinite(starts) and abs(starts % PROBE_PERIOD_S - _PHASE.get()) > _ROUNDING_S:
         _PHASE.set(starts % PROBE_PERIOD_S)
 
 

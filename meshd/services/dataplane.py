@@ -21,6 +21,7 @@ from meshd.services.table import ServiceId, ServiceTable
 log = structlog.get_logger("meshd.services")
 
 PORT_TAKEN = AlarmKind("service-port-taken", check="services", conflict=True)
+HANDED_OVER_S = 5.0  # how long two services of one LAN address may publish the same port without an alarm
 REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
 
 
@@ -40,6 +41,7 @@ class DataPlane:
         self._tidying = trio.Lock()
         self._ports_due = False
         self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
+        self._shared_since: dict[Claim, float] = {}  # the claims that are passing to another service
         # The bridges of internal networks for which routing rules are installed.
         self._bridges_with_rules: set[str] = set()
         self._rules_due = True  # whether to write the routing rules for internal networks' services again
@@ -173,10 +175,17 @@ class DataPlane:
         """Update the alarms for published ports that another program, endpoint or service also uses."""
         cluster, publishing, services = self._cluster, self.balancer.publishing, self._served.services
         here, alarms = cluster.host_name(cluster.me), {}
+        now, shared_since, self._shared_since = cluster.clock.now(), self._shared_since, {}
         for claim, taken in holders.items():
             ports, name, winners = claim.ports, services[claim.service].name, publishing.winners(claim)
             if not (winners or taken):
                 continue
+            if winners and {*services[claim.service].lan_addresses} & {
+                *services[winners[0].service].lan_addresses
+            }:
+                self._shared_since[claim] = shared_since.get(claim, now)  # see policy/apply/handover.py
+                if now < self._shared_since[claim] + HANDED_OVER_S:
+                    continue
             closed = publishing.closed[claim]
             port = ports.shared(winners[0].ports)[0] if winners else min(closed or taken)
             where = f"port {ports._replace(port=port, size=1).called()} on {here}"

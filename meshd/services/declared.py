@@ -17,7 +17,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import BadRequest, Conflict, MeshdError
 from meshd.model import Endpoint, Service, text_first, text_id
 from meshd.plan import portranges
-from meshd.services import labelspec, manage, records, spec
+from meshd.services import labelspec, lanspec, manage, records, spec
 from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations, is_running, owner_of
 from meshd.services.labelspec import LABEL
@@ -224,8 +224,11 @@ class DeclaredServices:
 
 
 def _with_common_ports(settings: Settings, *others: Settings) -> Settings:
-    """Return ``settings`` with only the published ports and host names that all ``others`` have too."""
+    """Return ``settings`` with only the published ports, host names and LAN addresses of all ``others``."""
+    published = tuple(each for each in settings.published if all(each in one.published for one in others))
+    addresses = (each for each in settings.lan_addresses if all(each in one.lan_addresses for one in others))
     return settings._replace(
-        published=tuple(each for each in settings.published if all(each in one.published for one in others)),
+        published=published,
+        lan_addresses=lanspec.with_ports(addresses, published),
         https=tuple(each for each in settings.https if all(each in one.https for one in others)),
     )

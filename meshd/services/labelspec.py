@@ -11,8 +11,10 @@ from meshd.services.spec import Settings
 LABEL = "meshd.service"
 FORM = (
     "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] "
-    "[check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] [network=NETWORK]"
+    "[check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] [lan-address=ADDRESS] "
+    "[network=NETWORK]"
 )
+REPEATABLE = ("publish", "https", "lan-address")
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
 _PORT = re.compile(r"[0-9]+(-[0-9]+)?([:/].*)?")
@@ -36,14 +38,12 @@ def parse(text: str, default_name: str) -> Declaration:
     if _starts_with_name(words):
         name = words.pop(0)
     ports = []
-    options: dict[str, list[str]] = {
-        key: [] for key in ("publish", "https", "network", *checkspec.LABEL_KEYS)
-    }
+    options: dict[str, list[str]] = {key: [] for key in (*REPEATABLE, "network", *checkspec.LABEL_KEYS)}
     for word in words:
         key, _, value = word.partition("=")
         if _PORT.fullmatch(word):
             ports.append(word)
-        elif value and key in options and (key in ("publish", "https") or not options[key]):
+        elif value and key in options and (key in REPEATABLE or not options[key]):
             options[key].append(value)
         elif word not in ("affinity", "spread"):
             raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
@@ -51,7 +51,9 @@ def parse(text: str, default_name: str) -> Declaration:
         raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
     wanted = Settings(
         tuple(ports), (), tuple(options["publish"]), checkspec.from_label(options), "affinity" in words
-    )._replace(https=tuple(options["https"]), spread="spread" in words)
+    )._replace(
+        https=tuple(options["https"]), spread="spread" in words, lan_addresses=tuple(options["lan-address"])
+    )
     return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
 
 
@@ -68,6 +70,7 @@ def text(name: str, settings: Settings) -> str:
     words = [name, *settings.ports]  # their order matters: health checks use the first TCP port
     words += (f"publish={each}" for each in sorted(settings.published))
     words += (f"https={each}" for each in settings.https)
+    words += (f"lan-address={each}" for each in settings.lan_addresses)
     words += checkspec.to_label(settings.check)
     return " ".join(words + ["affinity"] * settings.affinity + ["spread"] * settings.spread)
 
@@ -92,6 +95,7 @@ def update_flags(service: Service, wanted: Settings) -> list[str]:
         ("port", wanted.ports, service.ports),
         ("publish", sorted(wanted.published), sorted(service.published)),
         ("https", wanted.https, service.https),
+        ("lan-address", wanted.lan_addresses, service.lan_addresses),
     ):
         if declared != has:
             flags += [word for value in declared for word in (f"--{option}", value)] or [f"--no-{option}"]

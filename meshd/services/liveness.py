@@ -168,6 +168,8 @@ class Liveness:
         network = cluster.networks.get(backend.network)
         if network is None or not sources or any(host not in cluster.hosts for host in ends):
             return False
+        if not is_encrypted(network) and backend.host in cluster.node.routes.topology.indirect:
+            return False  # its address may be another machine's here
         here, there = (
             text_ip(tunnel.address(cluster.mark, host) if is_encrypted(network) else cluster.hosts[host].vtep)
             for host in ends

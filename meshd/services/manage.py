@@ -1,5 +1,6 @@
 """Creates, finds, updates and removes services. records.py explains their versions and addresses."""
 
+import enum
 import itertools
 from collections.abc import Collection
 from typing import NamedTuple
@@ -16,7 +17,7 @@ from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
-from meshd.services import hostports, records, spec
+from meshd.services import hostports, lancheck, records, spec
 from meshd.services.context import ServiceContext
 from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
@@ -32,6 +33,14 @@ LIST_THEM = "meshctl service ls lists the services"
 HIGHEST_TRIES = 1 << 16
 
 
+class Phase(enum.Enum):
+    """Why a service changes. `apply` has checked the LAN addresses of its final state in advance."""
+
+    COMMAND = enum.auto()
+    INTERIM = enum.auto()  # a step of `apply`, in which a LAN address may lack its published ports
+    TAKING_OVER = enum.auto()  # a step of `apply` that publishes ports which another service still has
+
+
 class Outcome(NamedTuple):
     """The result of a create or an update."""
 
@@ -40,13 +49,22 @@ class Outcome(NamedTuple):
     warnings: list[str]
 
 
-async def create(ctx: ServiceContext, request: ServiceRequest, source: Source = records.OPERATOR) -> Outcome:
+async def create(
+    ctx: ServiceContext,
+    request: ServiceRequest,
+    source: Source = records.OPERATOR,
+    *,
+    phase: Phase = Phase.COMMAND,
+) -> Outcome:
     """Create a service, unless it exists with the same settings.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
     cluster = ctx.cluster
-    name, settings = spec.parse_name(request.name), spec.parse_settings(request)
+    name, settings = (
+        spec.parse_name(request.name),
+        spec.parse_settings(request, interim=phase is not Phase.COMMAND),
+    )
     table = ctx.service_table
     async with cluster.locks.services:
         network = networks.resolve(cluster, request.network)
@@ -55,7 +73,7 @@ async def create(ctx: ServiceContext, request: ServiceRequest, source: Source = 
         if id_ not in table:
             _check_new(ctx.service_table, network)
             check_supported(cluster, network, name, settings, None)
-            warnings = await check_published(cluster, ctx.service_table, network, settings, ())
+            warnings = await _check_free(cluster, table, network, settings, (), phase)
             if await _write_new(ctx, network, name, settings, source):
                 return Outcome(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
@@ -79,7 +97,9 @@ async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Ite
         return _record(cluster, service_id(network, service.name))
 
 
-async def update(ctx: ServiceContext, name: str, changes: ServiceUpdate) -> Outcome:
+async def update(
+    ctx: ServiceContext, name: str, changes: ServiceUpdate, *, phase: Phase = Phase.COMMAND
+) -> Outcome:
     """Change a service's settings. Raises BadRequest, NotFound, Conflict, Unavailable."""
     cluster = ctx.cluster
     given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
@@ -87,14 +107,16 @@ async def update(ctx: ServiceContext, name: str, changes: ServiceUpdate) -> Outc
         id_ = find(cluster, ctx.service_table, name)
         item = _record(cluster, id_)
         service = records.body_of(item)
-        settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
+        settings = spec.parse_settings(
+            spec.settings_of(service)._replace(**given), interim=phase is not Phase.COMMAND
+        )
         if settings == spec.settings_of(service):
             if cluster.may_miss_edits:
                 await cluster.writer.commit(
                     [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
                 )
             return Outcome(id_, False, [])
-        warnings = await _write_update(cluster, ctx.service_table, item, settings, None)
+        warnings = await _write_update(cluster, ctx.service_table, item, settings, None, phase=phase)
     return Outcome(id_, True, warnings + await ctx.data_plane.settled())
 
 
@@ -109,16 +131,21 @@ async def apply_label(
 
 
 async def _write_update(
-    cluster: Cluster, service_table: ServiceTable, item: Item, settings: Settings, source: Source | None
+    cluster: Cluster,
+    service_table: ServiceTable,
+    item: Item,
+    settings: Settings,
+    source: Source | None,
+    *,
+    phase: Phase = Phase.COMMAND,
 ) -> list[str]:
     """Check a service's new settings, write them, and return warnings."""
     service = records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
     check_supported(cluster, network, service.name, settings, spec.settings_of(service))
-    warnings = await check_published(
-        cluster, service_table, network, settings, portranges.parse_known(service.published)
-    )
+    had = portranges.parse_known(service.published)
+    warnings = await _check_free(cluster, service_table, network, settings, had, phase)
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     await cluster.writer.commit(
@@ -229,6 +256,23 @@ def check_supported(
     for option, capability in spec.capabilities_for(settings).items():
         if option not in had:
             capabilities.require(capability, members, gone, f"give service {name} the option {option}")
+
+
+async def _check_free(
+    cluster: Cluster,
+    service_table: ServiceTable,
+    network: Item,
+    settings: Settings,
+    had: Collection[PortRange],
+    phase: Phase,
+) -> list[str]:
+    """Check that a service's new host ports and LAN addresses are free, and return warnings."""
+    if phase is Phase.TAKING_OVER:
+        return []
+    warnings = await check_published(cluster, service_table, network, settings, had)
+    if phase is Phase.COMMAND:
+        warnings += await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
+    return warnings
 
 
 async def check_published(

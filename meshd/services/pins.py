@@ -33,7 +33,7 @@ BATCH_S = 0.3  # lets a burst of changes, or of other hosts' pins, share one rea
 RESENT_S = 1800.0  # how often displaced pins are sent again, to renew them and to inform restarted hosts
 RENEWED_BY_S = 60  # a pin is rewritten only if that extends its life by more than this
 PINS_AT_ONCE = 1000  # per query and per nftables transaction
-TRIES = 3  # a write fails if a packet has changed one of its pins since they were read
+TRIES = 5  # a write fails if a packet has changed one of its pins since they were read
 
 U32 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
@@ -177,7 +177,7 @@ class PinExchange:
             wanted, left = [pin for pin in left if adopts(own.get(_key(pin)), pin, known)], []
             for start in range(0, len(wanted), PINS_AT_ONCE):
                 some = wanted[start : start + PINS_AT_ONCE]
-                replaced = self._elements(pin for pin in some if _key(pin) in own)
+                replaced = self._elements(own[key] for key in map(_key, some) if key in own)
                 if not await self._cluster.reconciler.relearn(self._rules, replaced, self._elements(some)):
                     left += some
             if not left:

@@ -101,7 +101,7 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
 
 
 @functools.cache
-def _tls() -> ssl.SSLContext:
+def _tls() -> "ssl.SSLContext":  # quoted, because ssl is loaded on first use (imports.py)
     """Return a context that accepts any certificate. A check sends no secret, and never leaves this host."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

@@ -11,7 +11,7 @@ from meshd.model import text_id, text_ip
 from meshd.networks import networks
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
-from meshd.services import labelspec, manage
+from meshd.services import labelspec, lanholders, lanspec, manage
 from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations
 from meshd.services.spec import ServiceRequest, ServiceUpdate
@@ -51,6 +51,8 @@ class ServiceShape(msgspec.Struct, frozen=True):
     affinity: bool
     spread: bool
     https: list[str]
+    lan_addresses: list[str]
+    lan_holders: list[lanholders.LanHolder]
     label: str
     follows_label: bool
     created: float
@@ -84,6 +86,7 @@ def show(
         )
         for backend in service_table.backends(id_)
     ]
+    claims = lanholders.all_claims(tables) if service.lan_addresses else {}
     return ServiceShape(
         name=service.name,
         id=text_id(id_),
@@ -96,6 +99,11 @@ def show(
         affinity=service.affinity,
         spread=service.spread,
         https=[*service.https],
+        lan_addresses=[*service.lan_addresses],
+        lan_holders=[
+            lanholders.describe(tables, ip, claims.get(ip, {}))
+            for ip in lanspec.packed(service.lan_addresses)
+        ],
         label=service.label,
         follows_label=labelspec.follows_label(service),
         created=service.created_ms / 1000,

@@ -14,7 +14,7 @@ from meshd.model import Network, Service
 from meshd.plan import portranges
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.portranges import PortRange
-from meshd.services import checkspec
+from meshd.services import checkspec, lanspec
 from meshd.state import labels
 from meshd.state.networks import vips
 from meshd.state.networks.lan import LAN_DRIVERS
@@ -47,6 +47,8 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     affinity: bool = False
     https: tuple[Text, ...] = ()  # the host names under which Traefik serves the first TCP port
     spread: bool = False  # published ports use all backends, instead of preferring the called host's own
+    # Unused addresses of the hosts' LAN. One host at a time answers for each, and serves the published ports.
+    lan_addresses: tuple[Text, ...] = ()
 
 
 class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -59,6 +61,7 @@ class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     affinity: bool | None = None
     https: tuple[Text, ...] | None = None
     spread: bool | None = None
+    lan_addresses: tuple[Text, ...] | None = None
 
 
 class Settings(NamedTuple):
@@ -71,6 +74,7 @@ class Settings(NamedTuple):
     affinity: bool
     https: tuple[str, ...] = ()
     spread: bool = False
+    lan_addresses: tuple[str, ...] = ()
 
 
 class PortMap(NamedTuple):
@@ -94,8 +98,11 @@ def parse_name(text: str) -> str:
     return text.lower()
 
 
-def parse_settings(wanted: ServiceRequest | Settings) -> Settings:
-    """Validate settings and normalise their spelling. Raises BadRequest."""
+def parse_settings(wanted: ServiceRequest | Settings, *, interim: bool = False) -> Settings:
+    """Validate settings and normalise their spelling. Raises BadRequest.
+
+    ``interim`` settings are a step of `apply`, during which a LAN address may lack its published ports.
+    """
     ports, published = _parse_ports("port", wanted.ports), _parse_ports("publish", wanted.published)
     if not ports:
         raise BadRequest("port: a service needs at least one port", "add one, such as --port 80:8000")
@@ -118,9 +125,13 @@ def parse_settings(wanted: ServiceRequest | Settings) -> Settings:
         raise BadRequest(
             "https: the service has no TCP port", "add the port on which its backends serve HTTP"
         )
+    lan_addresses = lanspec.parse(wanted.lan_addresses)
+    if not interim:
+        lanspec.check_ports(lan_addresses, _texts(ports), _texts(published))
     return Settings(
-        _texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https, wanted.spread
-    )
+        _texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https, wanted.spread,
+        lan_addresses,
+    )  # fmt: skip
 
 
 def is_host_name(text: str) -> bool:
@@ -142,7 +153,7 @@ def capabilities_for(settings: Settings) -> dict[str, str]:
         }
     if checkspec.is_extended(settings.check):
         found[f"--check '{settings.check}'"] = checkspec.CAPABILITY
-    return found
+    return found | {f"--lan-address {each}": lanspec.CAPABILITY for each in settings.lan_addresses}
 
 
 def check_network(network: Network, settings: Settings) -> None:
@@ -158,6 +169,11 @@ def check_network(network: Network, settings: Settings) -> None:
             f"publish: network {network.name} is internal, so nothing outside may reach it",
             "leave out --publish, or create the service on another network",
         )
+    elif settings.lan_addresses and network.driver == "bridge":
+        raise BadRequest(
+            f"lan-address: network {network.name} exists on this host only, so no other host could take over",
+            "create the service on an overlay network",
+        )
     else:
         _check_families(network, settings)
         return
@@ -170,6 +186,12 @@ def families_of(network: Network) -> list[int]:
 
 
 def _check_families(network: Network, settings: Settings) -> None:
+    for text in settings.lan_addresses:
+        if (version := 6 if ":" in text else 4) not in families_of(network):
+            raise BadRequest(
+                f"lan-address: {text} needs IPv{version}, which network {network.name} lacks",
+                "choose an address of the other family, or create the service on a network that has both",
+            )
     for each in portranges.parse_known(settings.published):
         if each.where is not None and each.where.version not in families_of(network):
             raise BadRequest(

@@ -12,6 +12,14 @@ If the namespace is not known, the pair is UNKNOWN_NETNS and the container runti
 """
 
 
+CLIENT_RUNTIME = "client"  # how ``Attachment.owner`` starts for a WireGuard client (clients/records.py)
+
+
+def is_client(attachment: Attachment) -> bool:
+    """Return whether an endpoint stands for a WireGuard client."""
+    return attachment.owner.startswith(f"{CLIENT_RUNTIME}/")
+
+
 def namespace_and_ifname(cookie: int, ifname: str, owner: str) -> Place:
     """Return the pair that identifies an endpoint on this host: namespace cookie and interface name.
 

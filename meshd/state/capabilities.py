@@ -17,7 +17,9 @@ SUPPORTED: tuple[str, ...] = (
     "domains",  # enforces policy rules for domains, the internet and SCTP ports
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
+    "lan-address",  # holds and hands over services' LAN addresses
     "locks",  # can be the arbiter of cluster-wide locks (runtime/clusterlock.py)
+    "nat",  # follows hosts behind NAT, and uses and offers relays (node/routes.py)
     "pod-policy",  # answers queries about Kubernetes NetworkPolicy, whether or not it enforces that
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread
@@ -52,12 +54,13 @@ def require(feature: str, members: Iterable[Member], gone: Collection[HostId], a
     if any(member.state is State.FAILED for member in old):
         hint += "; remove a host that will not return with: meshctl forget HOST"
     raise Conflict(
-        f"cannot {action}: {text_first(old, HOSTS_NAMED, _member_text)} {runs} a version of meshd without "
+        f"cannot {action}: {text_first(old, HOSTS_NAMED, member_text)} {runs} a version of meshd without "
         f"{feature}; nothing was changed",
         hint,
         code="old-version",
     )
 
 
-def _member_text(member: Member) -> str:
+def member_text(member: Member) -> str:
+    """Name a member for a message, and say if it has failed."""
     return f"{member.facts.name} (unreachable)" if member.state is State.FAILED else member.facts.name

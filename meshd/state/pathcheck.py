@@ -3,14 +3,14 @@
 A network's MTU is never adjusted: it stays as its record specifies. node/pathmtu.py measures the paths.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from meshd.config import MTU_HOSTS_NAMED, MTU_MIN_V6
+from meshd.config import MTU_DEFAULT, MTU_HOSTS_NAMED, MTU_MIN_V6
 from meshd.model import HostFacts, HostId, Network, NetworkId
-from meshd.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead
+from meshd.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead, tunnel_room
 
 
 class Mismatch(msgspec.Struct, frozen=True):
@@ -43,6 +43,17 @@ def limit_of(network: Network, vtep: bytes, path_mtu: int, *, fragments: bool = 
     room = path_mtu - overlay_overhead(path_mtu, vtep, encrypted=encrypted)
     # The kernel fragments WireGuard's packets, but VXLAN's only over IPv4.
     return Limit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
+
+
+def relayed_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> Limit:
+    """Return the limit of encrypted networks on a path through a relay.
+
+    ``hosts`` are this host, the relay and the peer. ``first_leg_mtu`` is the path MTU to the relay, if it is
+    narrow. The packet to the peer is itself an IPv6 packet inside the tunnel.
+    """
+    mtu = min(filter(None, (first_leg_mtu, *(facts.underlay_mtu or MTU_DEFAULT for facts in hosts))))
+    in_tunnel = max(MTU_MIN_V6, min(tunnel_room(mtu, facts.vtep) for facts in hosts))
+    return Limit(in_tunnel - overlay_overhead(in_tunnel, bytes(16), encrypted=True), True, True)
 
 
 def mismatches(

@@ -106,6 +106,18 @@ def is_empty(state_dir: Path) -> bool:
         return not any((state_dir / name).exists() for name in ("identity", *_STATE))
 
 
+def stamp(state_dir: Path) -> int:
+    """Return a number that changes when state_dir is unpacked from an archive or copied, or 0 on an error.
+
+    The identity file then gets another inode, or loses the nanoseconds of its modification time. A restored
+    disk image keeps both.
+    """
+    with contextlib.suppress(OSError):
+        found = (state_dir / "identity").stat()
+        return (found.st_mtime_ns + found.st_ino) % (1 << 63)
+    return 0
+
+
 def from_boot_copy(copy: BootCopy) -> Identity | None:
     """Return the identity from the copy in run_dir, or None if it is missing or unreadable."""
     with contextlib.suppress(StateError):

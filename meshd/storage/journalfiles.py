@@ -12,12 +12,13 @@ record header has its own checksum so that a damaged length is not mistaken for 
 would drop all later records.
 """
 
-import hashlib
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
+
+from cryptography.hazmat.primitives import hashes
 
 from meshd.model import Item, Key
 from meshd.wire.errors import WireError
@@ -98,10 +99,17 @@ def pack_record(body: bytes) -> bytes:
     return head + zlib.crc32(head).to_bytes(4, "big") + body
 
 
+def _sha256(body: bytes) -> bytes:
+    """Hash with OpenSSL, because the daemon's hashlib has only Python's slower code (imports.py)."""
+    digest = hashes.Hash(hashes.SHA256())
+    digest.update(body)
+    return digest.finalize()
+
+
 def pack_snapshot(items: Iterable[Item]) -> bytes:
     """Encode a whole snapshot."""
     body = pack_entries(items)
-    return _SNAPSHOT.pack(SNAPSHOT_MAGIC, _FORMAT, len(body), hashlib.sha256(body).digest()) + body
+    return _SNAPSHOT.pack(SNAPSHOT_MAGIC, _FORMAT, len(body), _sha256(body)) + body
 
 
 def read_snapshot(path: Path) -> list[Entry]:
@@ -116,7 +124,7 @@ def read_snapshot(path: Path) -> list[Entry]:
     _check_magic(magic, SNAPSHOT_MAGIC)
     if version != _FORMAT:
         raise LaterFormatError(f"written in format {version}, this version reads {_FORMAT}")
-    if len(body) != length or hashlib.sha256(body).digest() != digest:
+    if len(body) != length or _sha256(body) != digest:
         raise ValueError("checksum does not match")
     return _entries(body)
 

@@ -169,10 +169,18 @@ class Swim:
 
     def move(self, address: Address, now: float) -> None:
         """Announce ``address`` as this host's new gossip address, at a higher incarnation."""
-        self._handle_pause(now)
         facts = self.members[self.me].facts
-        self._own_claim.move(msgspec.structs.replace(facts, address=address.packed, port=address.port), now)
+        self.describe(msgspec.structs.replace(facts, address=address.packed, port=address.port), now)
+
+    def describe(self, facts: MemberFacts, now: float) -> None:
+        """Announce new facts about this host, at a higher incarnation."""
+        self._handle_pause(now)
+        self._own_claim.move(facts, now)
         self._roster.apply(self._own_claim.item)
+
+    def excuse(self, target: HostId) -> None:
+        """Draw no conclusion from a running probe of ``target``, because the path to it has just changed."""
+        self._prober.excuse(target)
 
     def renew(self, session: SessionId, now: float) -> None:
         """Switch to a new session, at a higher incarnation."""
@@ -193,6 +201,11 @@ class Swim:
         self._outbox.flood.append((Restarting(self.me, self.incarnation, duration_ms), None))
 
     # --- outputs ------------------------------------------------------------------------------------------
+    def has_output(self) -> bool:
+        """Return whether any of the ``take_`` methods would return something."""
+        out = self._outbox
+        return bool(out.sends or out.events or out.items or out.flood or self._own_claim.pending)
+
     def take_sends(self) -> list[tuple[HostId, Message]]:
         """Drain the unicast messages, each with its recipient."""
         return drain(self._outbox.sends)
@@ -259,7 +272,7 @@ class Swim:
             self._handle_own_claim_result(
                 self._own_claim.accused_at(you.incarnation, now), you.incarnation, peer
             )
-        elif you.state:
+        elif you.state and you.incarnation > self._own_claim.incarnation:
             self._handle_own_claim_result(
                 self._own_claim.known_at(you.incarnation, now), you.incarnation, peer
             )

@@ -40,7 +40,7 @@ class PeerStates:
 
     def tick(self, now: float) -> None:
         """Declare the members whose suspicion has expired to be failed."""
-        while due := self._suspicions.due(now, self._confirmations_needed()):
+        while self._suspicions and (due := self._suspicions.due(now, self._confirmations_needed())):
             for host in due:
                 verdict = self._roster.members[host].item(Rank.FAILED)
                 self._outbox.items.append(verdict)

@@ -24,6 +24,8 @@ class Outbox(msgspec.Struct):
 
 def drain(queue: list[T]) -> list[T]:
     """Empty a list and return its former contents."""
+    if not queue:
+        return []
     taken = queue.copy()
     queue.clear()
     return taken

@@ -174,6 +174,11 @@ class Prober:
         member.unanswered_since = None
         self._cuts.clear(member)
 
+    def excuse(self, target: HostId) -> None:
+        """Let a running probe of ``target`` end without a result."""
+        if self._round is not None and self._round.target == target:
+            self._round.excused = True
+
     def cancel(self, now: float) -> None:
         """Cancel the running probe, whose outcome is meaningless because this host was paused."""
         self._round = self._retry = None
@@ -210,7 +215,10 @@ class Prober:
             and self._roster.members[host].state is State.ALIVE
             and not self._roster.members[host].restarting(now)
         ]
-        probe.helpers = self._rng.sample(others, min(INDIRECT_PROBES, len(others)))
+        # Ask hosts behind NAT last, because they are less likely to reach both this host and the target.
+        for hidden in (False, True):
+            some = [host for host in others if self._roster.members[host].facts.hidden == hidden]
+            probe.helpers += self._rng.sample(some, min(INDIRECT_PROBES - len(probe.helpers), len(some)))
         self._outbox.sends += [(helper, PingReq(probe.nonce, probe.target)) for helper in probe.helpers]
         self._outbox.events.append(StreamProbe(probe.target, probe.nonce))
 

@@ -15,11 +15,13 @@ from meshd.errors import BadRequest
 from meshd.messages import (
     MAX_ITEMS_PER_MESSAGE,
     MESSAGE_TYPES,
+    Ack,
     Announce,
     BlockAnswer,
     Message,
     MtuProbe,
     News,
+    Ping,
     Stamp,
     Stamps,
     Suspect,
@@ -36,7 +38,7 @@ from meshd.wire.items import (
 )
 from meshd.wire.items import decode_item as decode_item
 from meshd.wire.items import encode_item as encode_item
-from meshd.wire.pack import convert, pack, pack_array, to_plain, unpack
+from meshd.wire.pack import convert, pack, pack_array, pack_struct, to_plain, unpack
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
@@ -53,12 +55,15 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 
 
 _TAGS: dict[type, int] = {shape: shape.__struct_config__.tag for shape in MESSAGE_TYPES}  # type: ignore[misc]
+_PROBES = (Ping, Ack)
 _SHAPES: dict[int, type] = {tag: shape for shape, tag in _TAGS.items()}
 
 
 # --- encoding -----------------------------------------------------------------------------------------------
 def encode_message(message: Message) -> bytes:
     """Encode one message. ``join`` combines encoded messages."""
+    if isinstance(message, _PROBES):  # all that an idle host sends
+        return pack_struct(message)
     if isinstance(message, News):
         return pack([_TAGS[News], [item_fields(item) for item in message.items]])
     if isinstance(message, Suspect):

@@ -22,6 +22,11 @@ def pack(value: Any) -> bytes:
     return packed
 
 
+def pack_struct(value: msgspec.Struct) -> bytes:
+    """Encode a struct of integers, bytes and such structs, as ``pack(to_plain(value))`` does more slowly."""
+    return msgspec.msgpack.encode(value)
+
+
 def to_plain(value: Any) -> Any:
     """Convert msgspec structs to plain values that ``pack`` can encode. Bytes are left unchanged."""
     return msgspec.to_builtins(value, builtin_types=(bytes,))

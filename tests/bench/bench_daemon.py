@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchlib import Rows, Unix, show
+from benchlib import Rows, Unix, resident_mb, show
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
@@ -113,12 +113,6 @@ def rest(lab: Lab) -> None:
     cpu = [100 * (used(host.pid) - before[host.name]) / REST_S for host in lab.hosts]
     show("daemon at rest: of a core", cpu, "%", "to reach: 0.3")
     show("daemon at rest: resident", [resident_mb(host.pid) for host in lab.hosts], "MB", "to reach: 60")
-
-
-def resident_mb(pid: int) -> float:
-    """Return VmRSS of a process."""
-    lines = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(lines["VmRSS"].split()[0]) / 1024
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Container, Iterator
 from pathlib import Path
 
-from benchlib import Unix, cpu_s, show
+from benchlib import Unix, cpu_s, resident_mb, show
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
@@ -105,6 +105,8 @@ def at_rest(hosts: list[Host], agents: list[int], seconds: float, what: str) -> 
         each = seconds * len(hosts)
         print(
             f"  {name:6} {octets / each:7.0f} bytes {packets / each:6.2f} packets {1000 * sum(used) / each:6.2f} ms of CPU"
+            f"; {max(map(resident_mb, pids[name])):.0f} MB"
+            f", of which {max(resident_mb(pid, 'RssAnon') for pid in pids[name]):.0f} MB are not mapped files"
         )
 
 

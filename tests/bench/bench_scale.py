@@ -33,7 +33,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "kernel"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchlib import Unix, cpu_s, put_back, put_right, show
+from benchlib import Unix, cpu_s, put_back, put_right, resident_mb, show
 from conftest import Netns
 
 from meshctl.errors import CommandError
@@ -61,12 +61,6 @@ HOSTS = [bytes([2, n]) * 8 for n in range(100)]
 FIRST = int.from_bytes(bytes((100, 64, 1, 0)), "big")  # in 100.64.0.0/12, which no default pool touches
 PUT_BACK = 300  # rows deleted, and altered, by hand, among all
 ROWS_PER_ENDPOINT = 3  # FDB of the vxlan device, FDB of the bridge, neighbour
-
-
-def resident_mb(pid: int | str = "self") -> float:
-    """Return VmRSS of a process."""
-    lines = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(lines["VmRSS"].split()[0]) / 1024
 
 
 def slab_mb() -> float:

@@ -23,7 +23,7 @@ import tempfile
 import threading
 import time
 from collections import Counter, deque
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -43,6 +43,7 @@ TRIPS_PORT = "7777"  # trips.c
 WAIT_S = 120.0
 POLL_S = 0.01
 CONNECT_S = 0.5  # shorter than the wait for a second SYN, which may go to another backend
+RETRIED_S = 3.5  # long enough for the third SYN
 PLAIN_NAT = """\
 table ip plain {{
     chain pre {{ type nat hook prerouting priority dstnat; tcp dport {port} dnat to {backend}:8000; }}
@@ -481,25 +482,35 @@ def reaction(stack, options):
 
 @contextmanager
 def attempts(ways):
-    """Keep opening connections without waiting for them. Yields a list of (host, start time, connected).
+    """Keep opening connections without waiting for them. Yields a list of (host, start time, outcome).
 
     ``ways`` holds (host that chooses the backend, namespace, address, port).
     """
-    stop, pending, results = threading.Event(), deque(), []
+    stop, pending, retrying, results = threading.Event(), deque(), deque(), []
+
+    def settle(queue, seconds, outcome):
+        while queue and queue[0][1] < time.monotonic() - seconds:
+            host, begun, connection = attempt = queue.popleft()
+            try:
+                connection.getpeername()
+            except OSError:
+                if queue is pending:
+                    retrying.append(attempt)
+                    continue
+                results.append((host, begun, "lost"))
+            else:
+                results.append((host, begun, outcome))
+            connection.close()
 
     def run():
-        while not stop.is_set() or pending:
+        while not stop.is_set() or pending or retrying:
             for host, ns, ip, port in () if stop.is_set() else ways:
                 connection = socket_in(ns, ip)
                 connection.setblocking(False)
                 pending.append((host, time.monotonic(), connection))
                 connection.connect_ex((ip, port))
-            while pending and pending[0][1] < time.monotonic() - CONNECT_S:
-                host, begun, connection = pending.popleft()
-                connected = False
-                with connection, suppress(OSError):
-                    connected = bool(connection.getpeername())
-                results.append((host, begun, connected))
+            settle(pending, CONNECT_S, "connected")
+            settle(retrying, RETRIED_S, "retried")
             time.sleep(POLL_S)
 
     thread = threading.Thread(target=run)
@@ -546,9 +557,9 @@ def endings(stack, options):
             took.setdefault(f"{what}, known {'there' if host is victim else 'elsewhere'}", []).append(
                 when - begun
             )
-        lost = [when - begun for _, when, connected in results if not connected]
-        took.setdefault(f"{what}, last connection lost", []).append(max(lost, default=0))
-        later = (connected for host, when, connected in results if when > known[host])
+        lost = [when - begun for _, when, outcome in results if outcome != "connected"]
+        took.setdefault(f"{what}, last first SYN lost", []).append(max(lost, default=0))
+        later = (outcome for host, when, outcome in results if when > known[host])
         after.setdefault(what, Counter()).update(later)
 
     def end_container(backend, server):
@@ -570,7 +581,8 @@ def endings(stack, options):
     for what, values in took.items():
         show(what, values, "s", "target: 1" if what.startswith("container") else "")
     for what, count in after.items():
-        print(f"{what + ', lost once it was known':<50} {count[False]} of {count.total()}  target: 0")
+        outcomes = f"{count['lost']} of {count.total()}; {count['retried']} needed another SYN"
+        print(f"{what + ', lost once it was known':<50} {outcomes}  target: 0")
 
 
 PARTS = {part.__name__: part for part in (packets, scale, published, updates, reaction, endings)}

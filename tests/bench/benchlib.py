@@ -37,6 +37,12 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def resident_mb(pid: int | str = "self", field: str = "VmRSS") -> float:
+    """Return a process's resident memory, or with RssAnon the part that is not mapped from files."""
+    lines = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(lines[field].split()[0]) / 1024
+
+
 class Unix(http.client.HTTPConnection):
     """HTTP over a unix socket, kept open."""
 

@@ -36,6 +36,22 @@ def _slower_polling() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _acceleration() -> Iterator[None]:
+    """With MESHD_ACCELERATE=1, turn acceleration on in every lab."""
+    write_config = Lab._write_config
+
+    def accelerated(lab: Lab, host: Host, *command: str) -> object:
+        written = write_config(lab, host, *command)
+        host.configure(acceleration={"enabled": True})
+        return written
+
+    with pytest.MonkeyPatch.context() as patch:
+        if os.environ.get("MESHD_ACCELERATE") == "1":
+            patch.setattr(Lab, "_write_config", accelerated)
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Start the fork servers before the workers, which then share them."""

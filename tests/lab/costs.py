@@ -1,10 +1,10 @@
 """Measures what a lab's daemons cost per host: CPU time and traffic when idle, and CPU time for a change."""
 
+import ctypes
 import json
 import statistics
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from meshctl.client import Client
 from meshctl.lab import wires
@@ -18,9 +18,10 @@ FEW_BACKENDS = 3
 
 
 def cpu_ms(host: Host) -> float:
-    """Return the CPU time that a host's daemon has used, in all its threads."""
-    tasks = Path(f"/proc/{host.pid}/task").iterdir()
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
+    """Return the CPU time that a host's daemon has used, also in threads that have ended."""
+    clock = ctypes.c_int()
+    assert ctypes.CDLL(None).clock_getcpuclockid(host.pid, ctypes.byref(clock)) == 0
+    return 1000 * time.clock_gettime(clock.value)
 
 
 def sent_bytes(lab: Lab) -> int:

@@ -64,7 +64,9 @@ def load_meshctl():
 
 def load_meshd():
     sys.modules["rich"] = None  # hidden from the daemon, see meshctl/lab/daemon.py
-    for module in ("meshd.daemon", *DAEMON_IMPORTS_LATE):
+    with importlib.import_module("meshd.imports").sparingly():
+        importlib.import_module("meshd.daemon")
+    for module in DAEMON_IMPORTS_LATE:
         importlib.import_module(module)
     if os.environ.get("MESHD_RECORD") == "1":
         sys.path.append(str(Path(__file__).parents[2]))

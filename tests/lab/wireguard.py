@@ -1,40 +1,15 @@
 """Gives a lab's hosts WireGuard where the machine's kernel has none: wireguard-go, as root starts it."""
 
-import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
-from meshctl.lab.files import LAB_UID
-from meshctl.lab.host import Host, wait_for
-from meshd.plan import names
+from meshctl.lab.host import Host
+from meshctl.lab.wireguard import device, in_kernel, in_userspace, start
 
-START = """
-name=$1 user=$2 caps=-all,+net_admin
-mkdir -p /run/wireguard
-chown "$user" /run/wireguard
-[ -e /run/tun ] || mknod -m 666 /run/tun c 10 200  # as udev has it on a real host
-mount --bind /run/tun /dev/net/tun
-exec setpriv --reuid="$user" --regid="$user" --clear-groups --no-new-privs \\
-  --inh-caps=$caps --ambient-caps=$caps --bounding-set=$caps wireguard-go -f "$name"
-"""
-"""What systemd-run does in docs/networks.md. Arguments: the device's name, the daemon's user."""
-
-
-def device(host: Host) -> str:
-    """Return the name of a host's device in the tunnel."""
-    return names.tunnel(bytes.fromhex(host.status()["host"]["id"]))
-
-
-def in_kernel() -> bool:
-    """Tell whether the machine's kernel has WireGuard."""
-    modprobe = shutil.which("modprobe", path="/usr/sbin:/sbin")
-    loaded = Path("/sys/module/wireguard").exists()
-    return loaded or (modprobe is not None and subprocess.call([modprobe, "-q", "wireguard"]) == 0)
+__all__ = ["Running", "device", "in_kernel", "on_hosts"]
 
 
 class Running:
@@ -50,15 +25,7 @@ class Running:
 
     def start(self, host: Host) -> None:
         """Start it, and wait for its device."""
-        name = device(host)
-        self._processes[host.name] = subprocess.Popen(
-            host.argv(
-                "unshare", "--mount", "--propagation", "private", "sh", "-euc", START, "sh", name, str(LAB_UID)
-            ),
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
-        there = ("ip", "link", "show", name)
-        wait_for(f"{name} on {host.name}", 30, lambda: host.run(*there).returncode == 0)
+        self._processes[host.name] = start(host)
 
     def restart(self, host: Host) -> None:
         """Start it anew: it ends with its device."""
@@ -77,7 +44,7 @@ def on_hosts(*hosts: Host) -> Iterator[Running]:
     """Have WireGuard on these hosts while the body runs."""
     running = Running()
     if not in_kernel():
-        if not os.access("/dev/net/tun", os.W_OK) or shutil.which("wireguard-go") is None:
+        if not in_userspace():
             pytest.skip("WireGuard: neither the kernel's nor wireguard-go with /dev/net/tun")
         for host in hosts:
             running.start(host)

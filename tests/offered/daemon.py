@@ -223,9 +223,9 @@ def files() -> Iterator[str]:
     """Tell of files and sockets: where they are, whose, and with which mode."""
     yield from (f"/{place}" for place in install.PLACES.values())
     for unit in sorted((ROOT / "systemd").glob("*.socket")):
-        told = dict(re.findall(r"^(ListenStream|Socket\w+)=(.*)$", unit.read_text(), re.MULTILINE))
+        told = dict(re.findall(r"^(Listen|Socket\w+)\w*=(.*)$", unit.read_text(), re.MULTILINE))
         if "SocketMode" in told:  # the name server's are no files
-            yield f"{told['ListenStream']} {told['SocketMode']} {told['SocketUser']}:{told['SocketGroup']}"
+            yield f"{told['Listen']} {told['SocketMode']} {told['SocketUser']}:{told['SocketGroup']}"
     for line in (ROOT / "systemd" / "meshd.tmpfiles.conf").read_text().splitlines():
         if not line.startswith("#"):
             _, path, mode, user, group, *_ = line.split()

@@ -5,7 +5,8 @@
     python -m tests.platforms 6.12 sh -c 'uname -r; ip link add bond0 type bond'
 
 The command runs in a snapshot of the checkout, with .venv/bin on its PATH. The exit status is the command's.
-MESHD_* variables are passed on. MESHD_BOOT_ARGS is added to a guest's kernel command line."""
+MESHD_* variables are passed on. MESHD_BOOT_ARGS is added to a guest's kernel command line.
+MESHD_GUEST_NICS=virtio_net,e1000 gives a guest two connected NICs of each kind."""
 
 import os
 import signal

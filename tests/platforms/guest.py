@@ -20,7 +20,10 @@ KERNELS = {"6.1": "linux-image-amd64", "6.12": "linux-image-6.12-amd64"}
 """Kernel series -> the Debian 12 metapackage that depends on its latest build."""
 
 BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
-UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/media", "drivers/net/ethernet", "drivers/net/wireless")
+UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/media", "drivers/net/wireless")
+
+NICS = {"virtio_net": "virtio-net-pci", "e1000": "e1000"}
+"""Driver -> QEMU's device. For each driver in MESHD_GUEST_NICS, the guest has two NICs that a cable connects."""
 
 KERNEL_ARGUMENTS = (
     "console=ttyS0",
@@ -41,7 +44,7 @@ TEST_TIMEOUT_S = 1800
 
 def run(series: str, command: Sequence[str], scratch: Path) -> int:
     """Run ``command`` in the checkout on a kernel of ``series``, print its output and return its status."""
-    kernel = cached(f"linux-{series}", partial(_fetch_kernel, KERNELS[series]))
+    kernel = cached(f"linux-{series}-nics", partial(_fetch_kernel, KERNELS[series]))
     job = scratch / "job"
     job.mkdir()
     _compile(command)
@@ -52,7 +55,7 @@ def run(series: str, command: Sequence[str], scratch: Path) -> int:
     (job / "command").write_text(shlex.join(["exec", "env", "-i", *assignments, *command]))
     (job / "output").touch()
     _make_initramfs(kernel, scratch)
-    with subprocess.Popen(_qemu(kernel, scratch), stdin=subprocess.DEVNULL) as qemu:
+    with subprocess.Popen(_with_nics(_qemu(kernel, scratch)), stdin=subprocess.DEVNULL) as qemu:
         try:
             _follow(job / "output", qemu)
         finally:
@@ -91,6 +94,9 @@ def _fetch_kernel(metapackage: str, folder: Path) -> None:
     next(unpacked.glob(f"**/lib/modules/{version}")).rename(modules)
     for tree in UNUSED_MODULES:
         shutil.rmtree(modules / "kernel" / tree)
+    for driver in list((modules / "kernel/drivers/net/ethernet").rglob("*.ko*")):
+        if driver.name.partition(".")[0] not in NICS:
+            driver.unlink()
     tools = layer / "usr/sbin"
     tools.mkdir()
     (unpacked / "bin/kmod").rename(tools / "modprobe")
@@ -144,6 +150,35 @@ def _qemu(kernel: Path, scratch: Path) -> list[str]:
         *share("machine", Path("/")), *share("kernel", kernel / "layer"), *share("checkout", scratch / "checkout"),
         *share("job", scratch / "job", "readonly=off"),
     ]  # fmt: skip
+
+
+def _with_nics(qemu: list[str]) -> list[str]:
+    """Add the NICs of MESHD_GUEST_NICS to QEMU's command.
+
+    A cable is a bridge of two tap devices, which carry virtio's offloads. It is in a network namespace of QEMU's own."""
+    drivers = [driver for driver in os.environ.get("MESHD_GUEST_NICS", "").split(",") if driver]
+    if unknown := [driver for driver in drivers if driver not in NICS]:
+        raise BuildError(f"MESHD_GUEST_NICS takes {' and '.join(NICS)}, not {unknown[0]}")
+    script, options = (
+        ["sysctl -qew net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0"],
+        [],
+    )
+    for driver in drivers:
+        script += [
+            f"ip link add {driver} type bridge",
+            f"ip link set {driver} addrgenmode none",
+            f"ip link set {driver} up",
+        ]
+        for tap in (f"{driver}-a", f"{driver}-b"):
+            script += [
+                f"ip tuntap add {tap} mode tap",
+                f"ip link set {tap} addrgenmode none",
+                f"ip link set {tap} master {driver} up",
+            ]
+            options += ["-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no"]
+            options += ["-device", f"{NICS[driver]},netdev={tap},romfile="]
+    cables = ["unshare", "--net", "sh", "-ec", "; ".join([*script, 'exec "$@"']), "sh"]
+    return [*cables, *qemu, *options] if drivers else qemu
 
 
 def _follow(output: Path, qemu: subprocess.Popen) -> None:

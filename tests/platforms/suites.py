@@ -33,11 +33,19 @@ KERNEL_DEPENDENT = (
     "tests/kernel/firewall/test_kernel_nameserver.py",
     "tests/kernel/firewall/test_kernel_rulesets.py",
     "tests/kernel/firewall/test_kernel_saved_ruleset.py",
+    "tests/kernel/host/test_kernel_lanaddresses.py::test_only_an_advertisement_from_the_lan_itself_silences_the_holder",
 )
 """The tests that depend most on the kernel's version and configuration, as many as CI has time for."""
 
 POLICY_PROPERTY = (
     "tests/kernel/policy/test_kernel_policy.py::test_real_packets_do_what_the_deciding_function_says"
+)
+
+ALL_NICS = ",".join(guest.NICS)
+ACCELERATION_ON_NICS = (
+    "tests/kernel/acceleration/test_kernel_differential.py",
+    "-k",
+    "(virtio_net or e1000) and (underlay or streams or datagrams or burst)",
 )
 
 
@@ -46,6 +54,7 @@ class Job(NamedTuple):
     platform: str
     command: tuple[str, ...]
     boot_args: str = ""
+    nics: str = ""  # the drivers of a guest's emulated NICs
 
 
 def quick() -> list[Job]:
@@ -54,6 +63,7 @@ def quick() -> list[Job]:
         Job("kernel-dependent tests", "6.1", (*PYTEST, *KERNEL_DEPENDENT)),
         Job("kernel tests", debian13.NAME, (*PYTEST, "tests/kernel")),
         Job("policy against real packets", "6.1", (*PYTEST, "--seeds=1", POLICY_PROPERTY)),
+        Job("acceleration on emulated NICs", "6.1", (*LONG_PYTEST, *ACCELERATION_ON_NICS), nics=ALL_NICS),
         Job("demo", "6.1", DEMO),
         Job("demo", debian13.NAME, DEMO),
     ]
@@ -68,8 +78,8 @@ def full() -> list[Job]:
     return [
         Job("marked labs", "6.1", labs),
         Job("marked labs", "6.12", labs),
-        Job("kernel tests", "6.1", kernel_tests),
-        Job("kernel tests with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *kernel_tests)),
+        Job("kernel tests", "6.1", kernel_tests, nics=ALL_NICS),
+        Job("kernel tests with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *kernel_tests), nics=ALL_NICS),
         Job("marked labs", debian13.NAME, labs),
         Job("unit tests", debian13.NAME, (*PYTEST, "tests/unit")),
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
@@ -102,7 +112,7 @@ class Runner:
         began = time.monotonic()
         command = [sys.executable, "-m", "tests.platforms", job.platform, *job.command]
         with subprocess.Popen(
-            command, cwd=CHECKOUT, env=os.environ | {"MESHD_BOOT_ARGS": job.boot_args},
+            command, cwd=CHECKOUT, env=os.environ | {"MESHD_BOOT_ARGS": job.boot_args, "MESHD_GUEST_NICS": job.nics},
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
         ) as process:  # fmt: skip
             self._running.append(process)

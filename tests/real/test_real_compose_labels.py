@@ -10,6 +10,7 @@ from realdocker import IMAGE
 
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import released_package
+from tests.support.lab_lanaddress import has
 
 pytestmark = pytest.mark.long
 
@@ -219,3 +220,19 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
             assert service(there)["ips"] == service(here)["ips"]
         finally:
             run(there, None)
+
+
+def test_the_label_gives_the_service_a_lan_address_and_takes_it_away(pair):
+    hosts, ip = [engine.host for engine in pair], "192.0.2.50"
+    shop = Project(pair[0], "shop").up(f"{PUBLIC} lan-address={ip}")
+    until(
+        "a host holds the address",
+        lambda: [each["state"] for each in service(pair[0]).get("lan_holders", ())] == ["held"],
+    )
+    for host in hosts:
+        until(
+            "the address answers", lambda host=host: host.run("curl", "-sm2", f"{ip}:8080").stdout == "shop\n"
+        )
+    shop.up(PUBLIC)
+    until("the address is released", lambda: not any(has(host, ip) for host in hosts))
+    until("the published port answers", lambda: answers(pair[1]) == {"shop"})

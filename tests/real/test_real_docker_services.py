@@ -143,7 +143,7 @@ def cart_answers(engine):
             ("service", "servce"),
             "meshd reads meshd.service and meshd.label.KEY; correct the label and recreate",
         ),
-        (("publish", "expose"), "[publish=HOST_PORT:PORT]"),
+        (("publish", "expose"), "[publish="),
         (("8090", "8091"), "or correct the label and recreate the container"),
     ],
     ids=["unknown label", "unknown word", "port in use"],

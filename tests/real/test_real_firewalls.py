@@ -6,7 +6,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,8 +18,12 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.acceleration import accelerate, is_fast, talk
+from tests.support.lab_lanaddress import ADDRESSES, wait_for_holder
 from tests.support.lab_services import set_br_netfilter
+from tests.support.laptop import laptop_on
 from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
+from tests.support.sockets import Server, connect
 from tests.support.uplinks import CLIENT, SECOND, second_uplink
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -173,6 +177,29 @@ def test_firewalld_with_a_zone_that_claims_the_containers_addresses(site: Site) 
     wait_for("a remedy for this zone", lambda: "priority" in str(complaints(site.host)), NOTICED_S)
     follow_advice(site, "other firewalls")
     all_works(site)
+
+
+@pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
+def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firewall: str) -> None:
+    set_br_netfilter(site.lab, True)
+    if firewall == "ufw":
+        site.system.sh(f"{documented('ufw')}\nufw --force enable")
+    else:
+        start_firewalld(site)
+        follow_advice(site, "other firewalls")
+    accelerate(site.host)
+    all_works(site)
+    with closing(Server(site.web.ns, "web")), closing(Server(site.db.ns, "db")), ExitStack() as stack:
+        connections = [
+            stack.enter_context(connect(client.ns, ip, 8000, kind))
+            for client, server in ((site.web, site.db), (site.db, site.web))
+            for ip in server.ips
+            for kind in BOTH
+        ]
+        assert all(is_fast(site.host, each) for each in connections)
+        accelerate(site.host, on=False)
+        for each in connections:
+            talk(each)
 
 
 def test_firewalld_that_trusts_the_subnets_instead_of_the_bridges_raises_no_alert(site: Site) -> None:
@@ -363,3 +390,38 @@ def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site
         site.system.sh("ufw allow in on mo+ to 169.254.53.53; ufw allow in on mo+ to fd53::53")
         follow_advice_about(site, "ufw blocks the clients that other hosts forward to service web")
         all_ports_work(site, far)
+
+
+@pytest.mark.remedy("client-port-blocked")
+@pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
+def test_the_printed_command_opens_a_wireguard_clients_port(
+    site: Site, firewall: str, tmp_path: Path
+) -> None:
+    if firewall == "ufw":
+        site.system.sh("\n".join([documented("ufw"), "ufw --force enable"]))
+    else:
+        start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    with laptop_on(site.lab.id, tmp_path) as laptop:
+        laptop.up(site.host.json("client", "add", "blue", "laptop")["config"])
+        assert not laptop.pings(site.db.v4)
+        follow_advice_about(site, f"{firewall} blocks UDP port 17950 of client laptop")
+        laptop.reaches(site.web.v4, site.db.v4)
+        wait_for("names", lambda: site.db.v4 in laptop.resolves("db"), NOTICED_S)
+        wait_for("the complaints to end", lambda: not complaints(site.host), NOTICED_S)
+
+
+@pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
+def test_a_lan_address_moves_to_and_from_a_host_with_a_firewall(site: Site, firewall: str) -> None:
+    if firewall == "ufw":
+        site.system.sh("\n".join([documented("ufw"), "ufw --force enable"]))
+    else:
+        start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    flags = ["--port=80", "--port=80/udp", "--publish=8081:80", "--publish=8081:80/udp"]
+    site.host.json("service", "create", "blue", "web", *flags, *(f"--lan-address={ip}" for ip in ADDRESSES))
+    calls = [(kind, ip, 8081) for kind in BOTH for ip in ADDRESSES]
+    for drained, heir in (site.lab.hosts, site.lab.hosts[::-1], site.lab.hosts):
+        heir.json("undrain")
+        drained.json("drain")
+        assert wait_for_holder([heir]) is heir
+        wait_for("answers", lambda: asked(site.lab.lan, *calls, seconds=1) == [LAN_V4, LAN_V6] * 2, NOTICED_S)
+    assert not complaints(site.host)

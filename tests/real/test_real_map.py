@@ -273,3 +273,22 @@ def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
     assert counts == [3, 1, 3]
     assert DENIED[0]["remedy"] in window.ask("document.querySelector('#flows table').textContent")
     assert window.ask("document.querySelectorAll('img').length") == 0
+
+
+def test_relays_and_hosts_behind_nat_are_shown(window: Browser, tmp_path: Path) -> None:
+    window.open("about:blank")  # an earlier test's page may still be polling its server
+    window.said.clear()
+    told = documents(3, 3)
+    server, *homes = told["now"]["members"]
+    server["relays_for"] = ["h2", "h3"]
+    for number, home in enumerate(homes, start=1):
+        home |= {"behind_nat": True, "public_address": f"203.0.113.{number}"}
+    told["checks"]["paths"]["relayed"] = [{"from": host_id(2), "to": host_id(3), "via": host_id(1)}]
+    show(window, tmp_path, told)
+    tiles = window.ask("[...byId('hosts').children].map(tile => tile.textContent)")
+    assert "relays for h2, h3" in tiles[0]
+    assert "behind NAT at 203.0.113.2" in tiles[2]
+    assert window.ask("byId('lines').querySelectorAll('line.relayed').length") == 1
+    assert "via h1, 0.2 ms" in window.ask("byId('lines').textContent")
+    assert "h2h30.2 msh1" in window.ask("byId('path-rows').textContent")
+    assert (title(window), window.said) == ("✓ All is well", [])

@@ -23,7 +23,7 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-RELEASES = ("564cdd5", "a2fc07c", pytest.param("a8b0113", marks=pytest.mark.ci))
+RELEASES = ("564cdd5", "a2fc07c", "a8b0113", pytest.param("ffeedbf2", marks=pytest.mark.ci))
 """Released commits. CI tests the upgrade from the last one for every commit."""
 BLUE = "blue"
 NETWORKS = {

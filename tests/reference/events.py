@@ -29,6 +29,10 @@ EVENTS = {
         ),
         "member-left": (MEMBER, "A host left the cluster."),
         "member-changed": (f"{MEMBER} restarted", "A host's details changed, or its daemon restarted."),
+        "path-changed": (
+            f"{MEMBER} path via",
+            "This host reaches a host in another way: `direct`, `lan`, `nat`, `none`, or `relay` through `via`.",
+        ),
         "member-degraded": (f"{MEMBER} degraded", "A host answers only over TCP, not UDP, or it recovered."),
         "member-restarting": (f"{MEMBER} duration_s", "A host's daemon announced a restart of this length."),
         "host-forgotten": ("host id by", "An operator removed a host permanently."),
@@ -68,6 +72,10 @@ EVENTS = {
         "service-removed": (SERVICE, "A service was removed."),
         "service-down": (SERVICE, "A service lost its last ready backend."),
         "service-up": (SERVICE, "A service that had no ready backend has one."),
+        "lan-address-moved": (
+            "address services host from_host here",
+            "A host took a LAN address. `here` is true on that host, and `from_host` is empty at first.",
+        ),
         "endpoint-readiness": (
             f"{ENDPOINT} state reason",
             "An endpoint became `ready`, `unhealthy` or `draining`.",

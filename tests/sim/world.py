@@ -216,13 +216,19 @@ class World:
         self._drain(host)
 
     # --- streams --------------------------------------------------------------------------------------------
+    def _called(self, host, wanted):
+        """Return the host at which a stream arrives, if any."""
+        return self._by_address.get(wanted.address)
+
+    def _connects(self, host, other):
+        return self.passes(host, other) and self.passes(other, host)
+
     def _answers(self, host, other):
         return (
             other is not None
             and other.node is not None
             and other.asleep_until <= self.now
-            and self.passes(host, other)
-            and self.passes(other, host)
+            and self._connects(host, other)
             and self._greets(host, other)
         )
 
@@ -234,7 +240,7 @@ class World:
         return primary in other.node.sealer.keyring.keys and not other.node.why_refused(host.id, primary.id)
 
     def _sync(self, host, wanted):
-        node, other = host.node, self._by_address.get(wanted.address)
+        node, other = host.node, self._called(host, wanted)
 
         def ended(ok):
             if host.node is node:
@@ -267,7 +273,7 @@ class World:
 
     def _fetch(self, host, wanted):
         self.carried["fetches"] += 1
-        node, other = host.node, self._by_address.get(wanted.address)
+        node, other = host.node, self._called(host, wanted)
 
         def fetched():
             if host.node is node and self._answers(host, other):
@@ -278,7 +284,7 @@ class World:
         self.at(6 * self._delay(), fetched)
 
     def _stream_probe(self, host, wanted):
-        node, other = host.node, self._by_address.get(wanted.address)
+        node, other = host.node, self._called(host, wanted)
 
         def answered():
             if host.node is node and self._answers(host, other):

@@ -46,7 +46,7 @@ def build_cluster(
         boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
-    return with_features(startup.assemble(cluster, Seeds([])))
+    return with_features(startup.assemble(cluster, Seeds([]), key))
 
 
 def with_features(daemon):

@@ -166,7 +166,7 @@ class NoTunnels:
 
 
 class FakeReconciler:
-    has_barrier = False
+    filters_ports = False
 
     def __init__(self, cluster):
         self.cluster = cluster

@@ -23,6 +23,10 @@ class Unplugged:
         self._on_event = on_event
         self._pumping = False
 
+    @property
+    def bound(self):
+        return self.node.swim.members[self.node.me].address
+
     def trouble(self):
         return ""
 

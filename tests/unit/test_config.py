@@ -15,11 +15,11 @@ from meshd.seed import FORM
 BAD = [
     (
         "[gossip]\nprot = 1",
-        "f: gossip.prot: unknown key (allowed here: bind, advertise, port, seeds, keyring, failed_rows_age_h)",
+        "f: gossip.prot: unknown key (allowed here: bind, advertise, second_bind, port, seeds, keyring, failed_rows_age_h)",
     ),
     (
         "[hots]",
-        "f: hots: unknown key (allowed here: host, gossip, vxlan, wireguard, pools, firewall, dns, docker, metrics, feeds, log)",
+        "f: hots: unknown key (allowed here: host, gossip, vxlan, wireguard, pools, firewall, acceleration, dns, docker, metrics, feeds, log)",
     ),
     ('[gossip]\nport = "7947"', "f: gossip.port: expected `int`, got `str`"),
     ("[gossip]\nport = 70000", "f: gossip.port: expected `int` <= 65535"),

@@ -27,6 +27,7 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import PassedSockets
+from meshd.lanaddress.keeper import Keeper
 from meshd.model import Kind
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
@@ -58,6 +59,7 @@ LATE_TASKS = {
     "checksums": (Offload, "run"),
     "narrow paths": (NarrowPaths, "run"),
     "ICMP errors": (NarrowPaths, "listen"),
+    "LAN addresses": (Keeper, "run"),
     "housekeeping": (daemon.housekeeping, "run"),
     "names": (Resolver, "run"),
     "watchdog": (daemon.Watchdog, "run"),
@@ -161,8 +163,11 @@ class Process:
         assert self._ready.is_set()
 
     async def stop(self):
-        """Send SIGTERM, and wait for the daemon to end. It needs real time for that, because it uses threads."""
         await self.signal(signal.SIGTERM)
+        await self.ended()
+
+    async def ended(self):
+        """Wait for the daemon to end. It needs real time for that, because it uses threads."""
         deadline = time.monotonic() + 30
         while getattr(self, "left", None) is None and time.monotonic() < deadline:
             await trio.to_thread.run_sync(time.sleep, 0.01)
@@ -283,12 +288,14 @@ async def test_a_host_that_has_left_ends_a_second_after_its_kernel_is_empty(proc
         await passes(mock_clock, 0.75)
         assert process.steps == []
         await passes(mock_clock, 0.25)
+        await process.ended()
         assert process.left is True
 
 
 async def test_a_disk_that_hangs_holds_up_a_stop_for_a_second(process, mock_clock):
     process.steps.watch("flush", DiskWriter, "flush", lambda _: trio.Event().wait())
     async with process.running():
+        await process.ended()
         await passes(mock_clock, 5)
         assert process.steps == []
         await process.signal(signal.SIGTERM)

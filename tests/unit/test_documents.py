@@ -20,6 +20,7 @@ PLACEHOLDERS = {
     "CIDR": "10.1.0.0/24",
     "DIR": "/",
     "FILE": "-",
+    "KEY": "B" * 42 + "A=",
     "PID": "1",
     "PORT": "80",
     "$LXC_PID": "1",
@@ -34,7 +35,7 @@ def shown(page: Path) -> list[str]:
     text = page.read_text()
     blocks = re.findall(r"(?m)^ {4,}.*$", text)
     quoted = re.findall(r"`([^`\n]+)`", re.sub(r"(?m)^ {4,}.*$", "", text))
-    lines = [re.sub(r" {2,}#.*| \.\.\.| &$| \| kubectl .*", "", each) for each in (*blocks, *quoted)]
+    lines = [re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| kubectl .*", "", each) for each in (*blocks, *quoted)]
     lines = [each.replace("meshctl -o json ", "meshctl ") for each in lines]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
 

@@ -235,7 +235,7 @@ RUNS_PROGRAMS = re.compile(
 )
 
 
-def test_the_daemon_runs_no_program_but_nft_and_the_docker_sync() -> None:
+def test_the_daemon_runs_no_program_but_nft_and_its_own_helpers() -> None:
     running = {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "meshd").rglob("*.py")
@@ -243,6 +243,8 @@ def test_the_daemon_runs_no_program_but_nft_and_the_docker_sync() -> None:
     }
     assert running == {
         "meshd/kernel/firewall/nfttool.py",
+        "meshd/acceleration/helper.py",
+        "meshd/acceleration/request.py",
         "meshd/docker/networksync.py",
         "meshd/docker/synccommand.py",
     }

@@ -26,6 +26,7 @@ def fields():
         *model.Extensible.__subclasses__(),
         model.Subnet,
         model.BridgePort,
+        model.LanClaim,
         model.ContainerRef,
         messages.View,
         messages.Stamp,

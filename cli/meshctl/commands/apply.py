@@ -36,7 +36,7 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
 @click.option("--prune", is_flag=True, help="Also remove everything that the file does not mention.")
 @click.pass_obj
 def apply(invocation: Invocation, file: str, dry_run: bool, prune: bool) -> None:
-    """Make the cluster's networks, services, DNS records and policy match a file.
+    """Make the cluster's networks, services, clients, DNS records and policy match a file.
 
     The command prints the differences. If the file has an error or one of its tests fails, nothing is
     changed. docs/apply.md describes the format, and `meshctl export` writes it.
@@ -76,7 +76,7 @@ def _lines(result: dict[str, Any]) -> Iterator[str]:
 @click.command()
 @click.pass_obj
 def export(invocation: Invocation) -> None:
-    """Print the cluster's networks, services, DNS records and policy as a file for `meshctl apply`.
+    """Print the cluster's networks, services, clients, DNS records and policy as a file for `meshctl apply`.
 
     The output includes this host's bridge networks, but not those of other hosts.
     """

@@ -7,7 +7,7 @@ import re
 import shlex
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -39,6 +39,13 @@ def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[
     return labels or None
 
 
+label_option: Callable[[Any], Any] = repeatable(
+    "--label",
+    "labels",
+    type=KEY_VALUE,
+    callback=_labels,
+    text="Set a label, by which services and policies select the endpoint.",
+)
 endpoint_options = combine_options(  # shared by attach and run
     click.option(
         "--name",
@@ -46,13 +53,7 @@ endpoint_options = combine_options(  # shared by attach and run
         help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
     ),
     repeatable("--alias", "aliases", type=WORD, text="Additional DNS name for the endpoint."),
-    repeatable(
-        "--label",
-        "labels",
-        type=KEY_VALUE,
-        callback=_labels,
-        text="Set a label, by which services and policies select the endpoint.",
-    ),
+    label_option,
     click.option(
         "--ip",
         "ips",

@@ -12,6 +12,7 @@ from meshctl.output import Invocation
 from meshctl.table import format_quantity, pairs, printable, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
+USERS_NAMED_MAX = 3  # if more hosts use a relay, its note only counts them
 DRIFT = ("missing", "stale")  # `meshctl diff` fails on these differences, but not on other programs' objects
 
 
@@ -22,8 +23,21 @@ def _address(member: Record) -> str | None:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def _path_notes(member: Record) -> list[str]:
+    """Describe NAT and relays. A host that is reached directly gets no note."""
+    public = f" at {member['public_address']}" if member.get("public_address") else ""
+    notes = [f"behind-nat{public}"] if member.get("behind_nat") else []
+    by_path = {"lan": "same-lan", "none": "no-path", "relay": f"via {member.get('via')}"}
+    notes += [by_path[member["path"]]] if member.get("path") in by_path else []
+    if users := member.get("relays_for"):
+        notes.append(
+            f"relays for {' '.join(users) if len(users) <= USERS_NAMED_MAX else f'{len(users)} hosts'}"
+        )
+    return notes
+
+
 def _notes(member: Record) -> list[str]:
-    notes = [note for note in NOTES if member.get(note)]
+    notes = [*(note for note in NOTES if member.get(note)), *_path_notes(member)]
     if member.get("expelled"):
         return [*notes, "expelled"]
     if member.get("forgotten"):
@@ -51,7 +65,8 @@ MEMBERS = Listing(
 def members(invocation: Invocation, all_: bool) -> list[Record]:
     """List the cluster's hosts and their state, as seen from this host.
 
-    A host that has left stays in the list for one minute.
+    A host that has left stays in the list for one minute. NOTES says which hosts are behind NAT, and which
+    relay this host reaches them through.
     """
     return [each for each in invocation.client.get("members") if all_ or not each.get("gone")]
 

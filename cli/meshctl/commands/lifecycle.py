@@ -10,7 +10,7 @@ from meshctl.errors import Unreachable
 from meshctl.output import Invocation, forget_command
 from meshctl.params import MEMBER
 from meshctl.progress import progress
-from meshctl.report import note
+from meshctl.report import note, warn
 from meshctl.setup import systemd
 from meshctl.table import first_few, printable
 
@@ -48,9 +48,11 @@ def drain(invocation: Invocation) -> None:
     """Stop accepting new endpoints on this host.
 
     Existing endpoints keep working, and the host remains a member. It stays drained, even across restarts,
-    until you run `meshctl undrain`.
+    until you run `meshctl undrain`. If it holds LAN addresses of services, the command waits until other
+    hosts have taken them, and warns if that fails.
     """
     found = _set_draining(invocation.client, True)
+    warn(*found.get("warnings", ()))
     line = f"this host accepts no new endpoints; {found.get('endpoints')} still here (meshctl endpoint ls)"
     invocation.emit(found, lambda: [line])
 
@@ -91,6 +93,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
             raise
         note("this host has already left the cluster")
         found = {"handed_on": [], "unconfirmed": []}
+    warn(*found.get("warnings", ()))
     invocation.emit(found, lambda: _leave_lines(found))
 
 

@@ -31,8 +31,9 @@ SERVICES = Listing(
     Column("AFFINITY", "affinity", wide=True),
     Column("SPREAD", "spread", wide=True),
     Column("HTTPS", "https", wide=True),
+    Column("LAN_ADDRESSES", lambda service: service.get("lan_addresses", []), wide=True),
 )
-SETTINGS = ("ports", "selector", "published", "check", "affinity", "https", "spread")
+SETTINGS = ("ports", "selector", "published", "check", "affinity", "https", "spread", "lan_addresses")
 AFFINITY = "Send all connections from one client address to the same backend."
 SPREAD = "Balance published ports over all backends, instead of preferring those on the host that is called."
 
@@ -66,6 +67,13 @@ settings = combine_options(  # shared by create and update
         metavar="HOST_NAME",
         text="Have Traefik send HTTPS requests for this host name to the first TCP port.",
     ),
+    repeatable(
+        "--lan-address",
+        "lan_addresses",
+        metavar="ADDRESS",
+        text="An unused address of the hosts' LAN. One host answers for it and serves the published ports "
+        "there, and another takes over if that host fails.",
+    ),
 )
 
 
@@ -94,7 +102,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     """
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
-    for key in ("https", "spread"):
+    for key in ("https", "spread", "lan_addresses"):
         if not wanted[key]:
             del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
     wanted["check"] = checkoptions.pop_check(wanted) or ""
@@ -127,6 +135,7 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 @click.option("--no-publish", is_flag=True, help="Close all published ports.")
 @click.option("--no-check", is_flag=True, help="Remove the health check.")
 @click.option("--no-https", is_flag=True, help="Remove the service's routes from Traefik.")
+@click.option("--no-lan-address", is_flag=True, help="Remove the service's LAN addresses.")
 @click.pass_obj
 def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     """Change the settings of the service NAME. Its address stays the same.
@@ -141,14 +150,16 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
         ("publish", "published", ()),
         ("check", "check", ""),
         ("https", "https", ()),
+        ("lan-address", "lan_addresses", ()),
     ):
-        if given[f"no_{option}"]:
+        if given[f"no_{option.replace('-', '_')}"]:
             if key in changes:
                 raise click.UsageError(f"--{option} and --no-{option} are mutually exclusive")
             changes[key] = empty
     if not changes:
         raise click.UsageError(
-            "nothing to change: give --select, --port, --publish, --check, --https, --affinity or --spread"
+            "nothing to change: give --select, --port, --publish, --check, --https, --lan-address, "
+            "--affinity or --spread"
         )
     _show(invocation, invocation.client.for_all_hosts().patch("services", name, body=changes))
 
@@ -179,11 +190,16 @@ def _show(invocation: Invocation, found: Record) -> None:
 def _inspect_lines(found: Record) -> list[str]:
     shown = {**found, "created": moment(found["created"])}
     backends = shown.pop("backends")
-    if not shown["warnings"]:
-        del shown["warnings"]
+    holders = shown.pop("lan_holders", [])
+    for key in ("warnings", "lan_addresses"):
+        if not shown.get(key):
+            shown.pop(key, None)
     if not shown.get("label"):
         shown = {key: value for key, value in shown.items() if key not in ("label", "follows_label")}
     lines = pairs(shown.items())
+    if holders:
+        rows = [[each[key] for key in ("address", "host", "state", "reason")] for each in holders]
+        lines += ["", *table(("LAN ADDRESS", "HOST", "STATE", "REASON"), rows)]
     if not backends:
         return [*lines, "", "No endpoint matches this service."]
     head = ("ENDPOINT", "HOST", "IPS", "STATE", "REASON")

@@ -40,6 +40,7 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
     figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
+    figures += "; acceleration is active" if (found.get("acceleration") or {}).get("active") else ""
     troubles = _problem_lines(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
@@ -117,12 +118,25 @@ def _details(found: dict[str, Any]) -> list[str]:
                 else []
             ),
             *([("NetworkPolicy", _rules(policy))] if policy.get("enforcing") else []),
+            *(("acceleration", line) for line in _acceleration(found.get("acceleration") or {})),
             ("loop", _lag(found.get("loop") or {})),
             *(("checksums", _offload(device)) for device in found.get("offload") or []),
             ("primary key", (found.get("keys") or {}).get("primary")),
             *(("health", finding) for finding in found.get("health") or []),
         ]
     )
+
+
+def _acceleration(state: dict[str, Any]) -> list[str]:
+    """Describe acceleration in up to three lines, or in none if it is turned off."""
+    if not state.get("active"):
+        return [f"not active: {state.get('problem')}"] if state.get("enabled") else []
+    lines = [f"active for {_count(state.get('endpoints'), 'endpoint')} on this host"]
+    if excluded := state.get("excluded"):
+        lines.append("excluded: " + ", ".join(f"{count} {reason}" for reason, count in excluded.items()))
+    if reason := state.get("kernel_tunnel"):
+        lines.append(f"packets skip the bridge but not the VXLAN device, because {reason}")
+    return lines
 
 
 def _offload(device: dict[str, Any]) -> str:

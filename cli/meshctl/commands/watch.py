@@ -50,6 +50,10 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     program = shutil.which("tcpdump", path=f"{os.environ.get('PATH', os.defpath)}:{SBIN}")
     if program is None:
         raise Failed("tcpdump is not installed", "apt install tcpdump")
+    if device.startswith(TUNNELS):
+        # Accelerated packets pass the VXLAN device only while this request, which tcpdump inherits, is open.
+        with suppress(Failed):  # an earlier daemon has no acceleration
+            os.set_inheritable(invocation.client.hold("acceleration", "capture"), True)
     written = ["-U", "-w", file] if file else ["-l"]
     sys.stderr.write(f"note: {device}; press Ctrl-C to stop\n")
     os.execv(program, [program, "-n", "-i", device, *written, "--", *expression])  # noqa: S606

@@ -7,13 +7,18 @@ Later commands find the lab through its lab.json.
 import json
 import os
 import shutil
+import subprocess
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
-from meshctl.lab import daemon, docker, wires
+from meshctl.lab import daemon, docker, wireguard, wires
 from meshctl.lab.files import ROOT
+from meshctl.lab.homes import Home
+from meshctl.lab.homes import make as make_home
 from meshctl.lab.host import OPERATOR_CODE, Host
 
 DEFAULT_DIR = ROOT / "default"
@@ -23,18 +28,22 @@ STARTING_AT_ONCE = 4  # if all daemons of a large lab started together, they wou
 
 
 class Lab:
-    """A set of hosts on one LAN. Containers are additional network namespaces on this machine."""
+    """A set of hosts on one LAN, or in homes behind it. Containers are additional network namespaces."""
 
-    def __init__(self, directory: Path, lab: str, hosts: int, underlay: int = 4) -> None:
+    def __init__(
+        self, directory: Path, lab: str, hosts: int, underlay: int = 4, homes: Sequence[Home] = ()
+    ) -> None:
         os.umask(0o022)  # the daemons' user must be able to read the files created here
         self.dir = directory
         self.id = lab
         self.underlay = underlay
+        self.homes = tuple(homes)
         self.lan = wires.lan_namespace(lab)
         # Extra bind mounts (source -> mount point) for the daemons. A change takes effect when a daemon next
         # starts.
         self.mounts: dict[Path, Path] = {}
         self.hosts = [Host(self, number) for number in range(1, hosts + 1)]
+        self._wireguards: list[subprocess.Popen[bytes]] = []
 
     @classmethod
     def up(
@@ -45,12 +54,13 @@ class Lab:
         underlay: int = 4,
         mtu: int = wires.UNDERLAY_MTU,
         bare: bool = False,
+        homes: Sequence[Home] = (),
     ) -> "Lab":
         """Create the namespaces, start the daemons and form a cluster. On failure, remove everything again.
 
         ``underlay`` is the IP version that the hosts use, 4 or 6, and ``mtu`` is the LAN's MTU. With
-        ``bare``, no cluster is formed. Raises Failed if a lab is already up in ``directory``, or if a step
-        fails.
+        ``bare``, no cluster is formed. The hosts of ``homes`` are behind NAT. Raises Failed if a lab is
+        already up in ``directory``, or if a step fails.
         """
         if os.geteuid() != 0:
             what = "a lab needs root: it creates network namespaces; nothing was created"
@@ -58,13 +68,16 @@ class Lab:
         if not 1 <= hosts <= HOSTS_MAX:
             raise Failed(f"a lab has 1 to {HOSTS_MAX} hosts, not {hosts}; nothing was created")
         if (directory / "lab.json").exists():
-            there = len(cls.load(directory).hosts)
-            what = f"a lab is already up in {directory}, with --hosts {there}; nothing was created"
+            there = cls.load(directory)
+            options = "--layout sites" if there.homes else f"--hosts {len(there.hosts)}"
+            what = f"a lab is already up in {directory}, with {options}; nothing was created"
             raise Failed(what, "run meshctl lab down, or choose another --dir")
         if directory.exists() and any(directory.iterdir()):
             what = f"{directory} is not empty; nothing was created"
             raise Failed(what, "choose an empty or new directory with --dir")
-        lab = cls(directory, wires.new_id(), hosts, underlay)
+        if homes:
+            wireguard.check()
+        lab = cls(directory, wires.new_id(), hosts, underlay, homes)
         try:
             lab._build(mtu)
             if not bare:
@@ -79,7 +92,8 @@ class Lab:
         """Load the lab that is up in ``directory``. Raises Failed if there is none."""
         try:
             saved = json.loads((directory / "lab.json").read_text())
-            return cls(directory, saved["id"], len(saved["hosts"]), saved["underlay"])
+            homes = [Home(h["number"], tuple(h["hosts"]), h["random_ports"]) for h in saved.get("homes", ())]
+            return cls(directory, saved["id"], len(saved["hosts"]), saved["underlay"], homes)
         except FileNotFoundError:
             raise Failed(f"no lab is up in {directory}", "meshctl lab up") from None
         except (ValueError, KeyError, TypeError) as error:
@@ -89,7 +103,13 @@ class Lab:
         # "pid" and "started" are unused, but `lab down` of an older meshctl requires them.
         hosts = [{"name": host.name, "ns": host.ns, "pid": 0, "started": 0} for host in self.hosts]
         fresh = self.dir / "lab.json.new"
-        fresh.write_text(json.dumps({"id": self.id, "underlay": self.underlay, "hosts": hosts}, indent=1))
+        saved = {
+            "id": self.id,
+            "underlay": self.underlay,
+            "hosts": hosts,
+            "homes": [*map(asdict, self.homes)],
+        }
+        fresh.write_text(json.dumps(saved, indent=1))
         fresh.rename(self.dir / "lab.json")
 
     def _build(self, mtu: int) -> None:
@@ -101,7 +121,12 @@ class Lab:
                 (host.dir / tree).mkdir(parents=True)
             for tree in ("etc", "state", "run"):
                 daemon.chown_to_daemon(host.dir / tree)
-        wires.make_lan(self.id, len(self.hosts), mtu)
+        wires.make_lan(self.id, 0, mtu)
+        for host in self.hosts:
+            if not host.home:
+                wires.make_host(self.id, host.number, mtu)
+        for home in self.homes:
+            make_home(self.id, home, mtu)
         for host in self.hosts:
             host.open()
         for host in self.hosts:
@@ -121,12 +146,20 @@ class Lab:
                 host.begin()
             for host in others:
                 host.wait_ready()
+        if self.homes:
+            self.provide_wireguard(*self.hosts)
         for host in self.hosts:
             host.wait_alive(len(self.hosts))
 
+    def provide_wireguard(self, *hosts: Host) -> None:
+        """Start wireguard-go on these running hosts, unless the kernel has WireGuard."""
+        if not wireguard.in_kernel():
+            self._wireguards += map(wireguard.start, hosts)
+
     def _write_config(self, host: Host, *command: str) -> Any:
         """Run `meshctl init` or `join` to fill the lab host's /etc/meshd, and return the JSON output."""
-        options = ("--name", host.name, "--bind", host.address, "--config-dir", str(host.dir / "etc"))
+        bind = () if host.home else ("--bind", host.address)
+        options = ("--name", host.name, *bind, "--config-dir", str(host.dir / "etc"))
         done = host.meshctl("-o", "json", *command, *options)
         if done.returncode:
             raise Failed(f"meshctl {command[0]} on {host.name}: {done.stderr.strip()}")
@@ -151,6 +184,8 @@ class Lab:
                 host.kill()
             host.close()
         wires.remove(self.id)
+        while self._wireguards:
+            self._wireguards.pop().wait()  # it was killed with its host's namespace
         for host in self.hosts:
             docker.remove_cgroups(host)
             shutil.rmtree(host.dir, ignore_errors=True)

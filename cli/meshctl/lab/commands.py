@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from meshctl.errors import Failed, WrongUsage
 from meshctl.group import Group
-from meshctl.lab import docker
+from meshctl.lab import docker, wireguard
 from meshctl.lab.cluster import DEFAULT_DIR, HOST_VARIABLE, HOSTS_MAX, Lab
+from meshctl.lab.homes import SITES
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
@@ -48,6 +50,13 @@ def lab() -> None:
     help="Number of hosts.",
 )
 @click.option(
+    "--layout",
+    type=click.Choice(["lan", "sites"]),
+    default="lan",
+    show_default=True,
+    help="With sites, host1 is a server, host2 and host3 share a NAT router, and host4 has its own.",
+)
+@click.option(
     "--bare",
     is_flag=True,
     help="Do not form a cluster, so that you can run `meshctl init` and `join` yourself.",
@@ -57,24 +66,39 @@ def lab() -> None:
 )
 @directory_option
 @click.pass_obj
-def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, directory: Path) -> None:
-    """Start a lab: a cluster of hosts on one virtual LAN.
+def up(
+    invocation: Invocation, hosts: int, layout: str, bare: bool, with_docker: bool, directory: Path
+) -> None:
+    """Start a lab: a cluster of hosts on a virtual LAN or behind NAT.
 
     Each host sees this machine's /etc, /opt, /usr and /var, but its changes to them are private. If the lab
     is already up, any stopped daemons are started.
     """
+    homes = SITES if layout == "sites" else ()
+    if homes:
+        count = 1 + sum(len(home.hosts) for home in homes)
+        if (
+            hosts != count
+            and click.get_current_context().get_parameter_source("hosts") != ParameterSource.DEFAULT
+        ):
+            raise WrongUsage(
+                f"--layout sites has {count} hosts, not {hosts}; nothing was created", "leave out --hosts"
+            )
+        hosts = count
     if with_docker:
         docker.check()
-    if (directory / "lab.json").exists() and len(there := Lab.load(directory).hosts) == hosts:
+    there = Lab.load(directory) if (directory / "lab.json").exists() else None
+    if there is not None and (len(there.hosts), there.homes) == (hosts, homes):
         note(f"a lab is already up in {directory}")
-        for host in there:
+        for host in there.hosts:
             if not host.alive and (host.dir / "etc" / "meshd.toml").exists():
                 with progress(f"starting meshd on {host.name}"):
                     host.start()
+                    wireguard.provide(host)
     else:
         # Turn signals into exceptions, so that Lab.up cleans up if it is interrupted.
         with signals_raised(), progress(f"bringing up {hosts} hosts"):
-            Lab.up(hosts, directory, bare=bare)
+            Lab.up(hosts, directory, bare=bare, homes=homes)
     if with_docker:
         with progress("starting Docker"):
             docker.start(Lab.load(directory).hosts)
@@ -134,6 +158,7 @@ def start(invocation: Invocation, directory: Path, host: str) -> None:
     chosen = Lab.load(directory).host(host)
     with progress(f"starting meshd on {host}"):
         chosen.start()
+        wireguard.provide(chosen)
     invocation.emit(_row(chosen), list)
 
 

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from meshctl.client import Client
 from meshctl.errors import Failed, Unreachable
 from meshctl.lab import daemon, files, wires
+from meshctl.lab.homes import Home, home_of
 from meshctl.setup import operator
 from meshctl.setup.files import toml
 
@@ -35,6 +36,7 @@ class LabSettings(Protocol):
     id: str
     dir: Path
     underlay: int
+    homes: tuple[Home, ...]
     mounts: dict[Path, Path]
 
 
@@ -65,7 +67,8 @@ class Host:
         self.number = number
         self.name = f"host{number}"
         self.ns = wires.host_namespace(lab.id, number)
-        self.address = wires.address(number, lab.underlay)
+        self.home = home_of(lab.homes, number)
+        self.address = self.home.address(number) if self.home else wires.address(number, lab.underlay)
         self.dir = lab.dir / self.name
         self.log = self.dir / "log"
         self.socket = self.dir / "run" / "api.sock"
@@ -75,6 +78,8 @@ class Host:
         self._kept: subprocess.Popen[str] | None = None
         self._keeper = daemon.PidFile(self.dir / "keeper.pid")
         self._daemon = daemon.PidFile(self.dir / "daemon.pid")
+        self._loading: subprocess.Popen[bytes] | None = None
+        self._loader = daemon.PidFile(self.dir / "loader.pid")
 
     @property
     def pid(self) -> int:
@@ -105,6 +110,9 @@ class Host:
             files.end(pid)
         if self._kept is not None:
             self._kept.wait()
+        if self._loading is not None:
+            self._loading.kill()
+            self._loading.wait()
 
     @property
     def keeper(self) -> int:
@@ -186,10 +194,27 @@ class Host:
         )  # as the systemd unit does, let the daemon read files that root wrote
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
+        with suppress(OSError, ValueError):  # the daemon reports a bad file
+            if tomllib.loads(config.read_text()).get("acceleration") == {"enabled": True}:
+                self.start_loader()
         self._process = daemon.start(
             self.keeper, self.dir, config, self.log, mounts=self.lab.mounts, package=package, manager=manager
         )
         self._daemon.write(self._process.pid)
+
+    def start_loader(self) -> None:
+        """Run the root helper that loads the programs for acceleration, as systemd would, unless it runs."""
+        if self._loader.read()[1]:
+            return
+        listener = self.dir / "run" / "acceleration.sock"
+        listener.unlink(missing_ok=True)
+        command = self.argv(sys.executable, "-P", "-m", "meshd", "--acceleration-loader")
+        with self.log.open("ab") as log:
+            self._loading = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+        self._loader.write(self._loading.pid)
+        wait_for(f"the loader on {self.name} listens", START_S, listener.exists)
 
     def wait_ready(self) -> None:
         """Wait until the daemon is ready. Raises Failed with the end of its log."""

@@ -1,6 +1,6 @@
 """The lab's network namespaces: hosts, containers and the LAN between the hosts.
 
-Every namespace's name starts with the lab's id, so that leftovers can be found. All addresses are from
+Every namespace's name starts with the lab's id, so that leftovers can be found. The LAN's addresses are from
 documentation ranges (RFC 5737, RFC 3849) and exist only inside these namespaces.
 """
 
@@ -80,6 +80,11 @@ def set_sysctls(namespace: str, values: dict[str, str]) -> None:
     _run(f"sysctl in {namespace}", [*netns_prefix(namespace), "sh", "-ec", script, "sh", *pairs])
 
 
+def nft(namespace: str, script: str) -> None:
+    """Run an nft script in a namespace. Raises Failed with the error message."""
+    _run(f"nft in {namespace}", [*netns_prefix(namespace), "nft", "-f", "-"], script)
+
+
 def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
     """Create the LAN and the host namespaces, each with eth0, addresses, default routes and forwarding."""
     lan = lan_namespace(lab)
@@ -100,7 +105,19 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
 
 def make_host(lab: str, number: int, mtu: int = UNDERLAY_MTU, mac: str | None = None) -> None:
     """Create a host's namespace and connect it to the LAN. By default, its MAC address is random."""
-    lan, ipv6 = lan_namespace(lab), IPV6_SETTINGS.exists()
+    host = plug_host(lab, number, lan_namespace(lab), mtu, mac)
+    batch(
+        host, [f"addr add {address(number)}/24 dev eth0", f"route add default via {address(GATEWAY_NUMBER)}"]
+    )
+    if IPV6_SETTINGS.exists() and mtu >= IPV6_MTU_MIN:
+        batch(host, [
+            f"addr add {address(number, 6)}/64 dev eth0 nodad",
+            f"route add default via {address(GATEWAY_NUMBER, 6)}",
+        ])  # fmt: skip
+
+
+def plug_host(lab: str, number: int, lan: str, mtu: int, mac: str | None = None) -> str:
+    """Create a host's namespace, with eth0 on the bridge of the namespace ``lan``. Return its name."""
     host = host_namespace(lab, number)
     ip("netns", "add", host)
     # The settings of systemd/90-meshd.conf. A lab host also forwards for everyone, so it can be a router.
@@ -109,24 +126,15 @@ def make_host(lab: str, number: int, mtu: int = UNDERLAY_MTU, mac: str | None = 
         "ipv4/conf/all/arp_notify": "1",
         "ipv4/conf/all/send_redirects": "0",
     }
-    if ipv6:
+    if IPV6_SETTINGS.exists():
         settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
     set_sysctls(host, settings)
     batch(lan, [
         f"link add p{number} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {host}",
         f"link set p{number} master {LAN_BRIDGE} up",
     ])  # fmt: skip
-    batch(host, [
-        "link set lo up",
-        f"link set eth0 address {mac} up" if mac else "link set eth0 up",
-        f"addr add {address(number)}/24 dev eth0",
-        f"route add default via {address(GATEWAY_NUMBER)}",
-    ])  # fmt: skip
-    if ipv6 and mtu >= IPV6_MTU_MIN:
-        batch(host, [
-            f"addr add {address(number, 6)}/64 dev eth0 nodad",
-            f"route add default via {address(GATEWAY_NUMBER, 6)}",
-        ])  # fmt: skip
+    batch(host, ["link set lo up", f"link set eth0 address {mac} up" if mac else "link set eth0 up"])
+    return host
 
 
 def make_container(lab: str, name: str) -> str:

@@ -102,6 +102,18 @@ def inside(fd: int, path: str, work: Callable[[], T]) -> T:
     raise errors[0]
 
 
+def create() -> Namespace:
+    """Create a network namespace, which lasts until the caller closes its descriptor. Raises Failed."""
+
+    def unshare_and_open() -> tuple[int, int]:
+        unshare()  # affects only this thread
+        return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC), _cookie()
+
+    with open(OWN, "rb") as own:
+        fd, cookie = inside(own.fileno(), "a new network namespace", unshare_and_open)
+    return Namespace(fd, f"/proc/{os.getpid()}/fd/{fd}", cookie)
+
+
 def unshare() -> None:
     """Put this process into a fresh network namespace. Raises OSError."""
     check(libc.unshare(CLONE_NEWNET))

@@ -22,6 +22,9 @@ LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
 ON_DEMAND = (
     DOCKER_DOWN,
+    "meshd-acceleration.socket",
+    "meshd-clients.socket",
+    "meshd-clients.service",
     "meshd-docker-names.socket",
     "meshd-docker-sync.socket",
     "meshd-kubernetes.socket",
@@ -30,6 +33,7 @@ ON_DEMAND = (
 )
 """The units that are never enabled, because other units start them."""
 TRANSIENT = (
+    "meshd-acceleration@.service",
     "meshd-docker-down@.service",
     "meshd-docker-names@.service",
     "meshd-docker-sync@.service",

@@ -15,6 +15,7 @@ SCOPE_LINK, RTN_UNICAST = 253, 1  # linux/rtnetlink.h
 # The mask of the IPv6 address flags temporary, deprecated and tentative. It must not be applied to IPv4
 # addresses, for which 0x01 means "secondary".
 IFA_F_UNSTABLE = 0x61
+LAN_ADDRESS_PROTOCOL = 110  # marks a service's LAN address, as in meshd/config.py
 
 
 class Interface(NamedTuple):
@@ -69,7 +70,7 @@ class HostNetwork:
         }
 
     def addresses(self) -> list[Address]:
-        """Return all IP addresses except those with link scope."""
+        """Return all IP addresses except those with link scope, and the LAN addresses of services."""
         return [
             Address(
                 ipaddress.ip_interface(f"{each.get('local') or each.get('address')}/{each['prefixlen']}"),
@@ -77,7 +78,9 @@ class HostNetwork:
                 each["family"] == socket.AF_INET or not each["flags"] & IFA_F_UNSTABLE,
             )
             for each in _dump(self._ip.get_addr)
-            if each["family"] in (socket.AF_INET, socket.AF_INET6) and each["scope"] != SCOPE_LINK
+            if each["family"] in (socket.AF_INET, socket.AF_INET6)
+            and each["scope"] != SCOPE_LINK
+            and each.get("proto") != LAN_ADDRESS_PROTOCOL
         ]
 
     def source(self, destination: str, index: int = 0) -> str | None:

@@ -251,12 +251,14 @@ def start(directory: Path) -> bool:
     if systemd.is_init_system():
         systemd.start()
         return True
-    from meshctl.lab.cluster import current_host  # imported late because it is rarely needed
+    from meshctl.lab import wireguard  # imported late because they are rarely needed
+    from meshctl.lab.cluster import current_host
 
     if (host := current_host()) is None:
         return False
     if not host.alive:
         host.start()
+    wireguard.provide(host)
     return True
 
 
@@ -289,6 +291,13 @@ def _check_invited(client: Client, given: Token) -> None:
         client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
 
 
+def _check_nat(client: Client) -> None:
+    """Raise Failed if this host is behind NAT, and some members are too old to reach it there."""
+    refusal = client.get("status").get("join_refusal")
+    if refusal and refusal["cause"] == "nat":
+        raise Failed(refusal["error"], refusal["hint"])
+
+
 def _refusal_of_earlier_daemon(status: dict[str, Any]) -> dict[str, str] | None:
     """Derive ``join_refusal`` from the warnings of a daemon that lacks this field, as after an upgrade."""
     for line in status.get("health") or ():
@@ -319,6 +328,8 @@ def _wait_for_others(
             found = client.get("members")
             if given.secret:
                 _check_invited(client, given)
+            if len(found) == 1 and not (existing and existing.first):
+                _check_nat(client)
         except Unreachable:
             if not started:
                 return []

@@ -29,6 +29,7 @@ EAGAIN_TRIES = 5  # attempts to read an iptables table, which fails with EAGAIN 
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
 # Verdicts of an iptables rule. ACCEPT is -2, and a verdict of 0 or more is the offset of the rule to jump to.
 DROP, RETURN = -1, -5
+WITHIN = 2  # the ``way`` of a packet that leaves through the device on which it arrived
 
 _INFO = struct.Struct("=32sI5I5III")
 _HEAD = struct.Struct("@32sI0Q")
@@ -38,6 +39,8 @@ _OFFSETS = struct.Struct("=HH")  # target_offset, next_offset
 _PACKETS = struct.Struct("=Q8x")  # struct xt_counters, which ends a rule's fixed part: packets, bytes
 _HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 _SILENT = {"comment"}
+
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Family(NamedTuple):
@@ -102,6 +105,12 @@ def closed_forward() -> list[ClosedChain]:
                 bridges = [frames.text(rule.out) for rule in before if rule.verdict in docker and rule.out]
                 found.append(ClosedChain(family.command, len(before) + 1, bridges))
     return found
+
+
+def drops_ipv6_within(device: str) -> bool:
+    """Return whether ip6tables-legacy drops the packets that arrive on ``device`` and leave through it."""
+    table = _table(FAMILIES[1], NF_INET_FORWARD)
+    return table is not None and _evaluate_chain(*table, WITHIN, device=f"{device}\0")[0] == DROP
 
 
 def closed_input(bridge: str = "") -> list[str]:
@@ -195,8 +204,7 @@ def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None
 def _getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> bytes:
     """Call getsockopt(2) with a pre-filled buffer, which Python's socket module cannot do."""
     buffer, length = ctypes.create_string_buffer(attrs, len(attrs)), ctypes.c_uint32(len(attrs))
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(length)):
+    if _libc.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(length)):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return buffer.raw
@@ -256,12 +264,14 @@ def _evaluate_chain(
     """Evaluate the chain at offset ``start`` for a packet on the bridge ``device``.
 
     Returns the verdict, and the offset of the chain's rule that led to it. ``way`` is 0 for a packet from the
-    bridge, and 1 for a packet to it. ``to`` is the packed destination address, if known. Rules that are not
-    certain to match are skipped.
+    bridge, 1 for a packet to it, and WITHIN for both. ``to`` is the packed destination address, if known.
+    Rules that are not certain to match are skipped.
     """
     while (rule := rules.get(start)) is not None:
         at, start = start, rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)
+        if way == WITHIN and device.encode().startswith(other):
+            other = b""
         if not rule.certain or other or not device.encode().startswith(named):
             continue
         if rule.destination_mask and (

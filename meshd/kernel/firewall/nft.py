@@ -182,12 +182,12 @@ class Firewall:
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
 
-    def relearn(self, old: Iterable[Element], new: Mapping[Element, Expiring]) -> bool:
-        """Replace elements of dynamic sets in one transaction. Return False if a packet changed one first."""
+    def relearn(self, old: Mapping[Element, Expiring], new: Mapping[Element, Expiring]) -> bool:
+        """Replace elements of dynamic maps in one transaction. Return False if a packet changed one first."""
+        # A deletion ignores the value. Adding the old element first fails if the key now has another one.
+        compares, puts = (nftelements.put_expiring(self.table, each, self._sets) for each in (old, new))
         deletes = nftelements.delete(self.table, dict.fromkeys(old, b""), self._sets)
-        return not self.socket.commit(
-            [*deletes, *nftelements.put_expiring(self.table, new, self._sets)], whole=True
-        )
+        return not self.socket.commit([*compares, *deletes, *puts], whole=True)
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.

@@ -62,6 +62,7 @@ class Openings:
         self._table = table
         self._firewalls = foreign.Firewalls(own_events, None)
         self._wanted: dict[Hook, bool] = {}
+        self.relay_device = ""  # the name of the tunnel, while this host relays for others
         self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
         # For each hook, why chains still drop meshd's packets, as of the last pass.
         self.blocked: dict[Hook, dict[Chain, KernelError]] = {"forward": {}, "input": {}}
@@ -152,7 +153,8 @@ class Openings:
                 continue
             have, found = openings.present(table.chains, openings.comment(hook, self._table)), []
             for base in bases:
-                plan = openings.plan(base, table.chains, devices) if self._wanted.get(hook) else None
+                wanted = self._wanted.get(hook)
+                plan = openings.plan(base, table.chains, devices, self.relay_device) if wanted else None
                 if plan is not None and plan.shared:
                     refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
                 want = plan.additions if plan is not None else []

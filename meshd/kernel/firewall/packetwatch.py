@@ -13,7 +13,7 @@ import errno
 import re
 import socket
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -131,6 +131,16 @@ class PacketWatch:
         self._table = table + SUFFIX
         self._watches: dict[str, socket.socket] = {}
         self._families: dict[str, list[str]] = {}  # the nftables families of each trace's tables
+        self._listener: Callable[[bool], None] | None = None
+
+    def report_to(self, listener: Callable[[bool], None] | None) -> None:
+        """Tell ``listener`` whether any trace is running, now and whenever one begins or ends."""
+        self._listener = listener
+        self._report()
+
+    def _report(self) -> None:
+        if self._listener is not None:
+            self._listener(bool(self._watches))
 
     def begin(self, name: str, flows: Mapping[str, Sequence[str]], devices: Sequence[str] = ()) -> None:
         """Start a trace. Raises KernelError.
@@ -142,6 +152,7 @@ class PacketWatch:
         with failures.as_kernel_error("watching packets"):
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
         self._watches[name] = events
+        self._report()
         try:
             events.setblocking(False)
             self._delete_leftovers()
@@ -161,6 +172,7 @@ class PacketWatch:
         events = self._watches.pop(name, None)
         if events is None:
             return {}
+        self._report()
         try:
             trails, complete = _group_by_flow(_read(events), self._table + name)
         finally:
@@ -439,6 +451,11 @@ def between_hosts(peer: str, port: int, *, sent: bool) -> str:
     It matches outgoing packets if ``sent`` is true, and incoming packets otherwise.
     """
     return f"{_peer(peer, sent=sent)} udp dport {port}"
+
+
+def from_port(peer: str, port: int) -> str:
+    """Return an nft match for the UDP packets that this host sends to ``peer`` from its own ``port``."""
+    return f"{_peer(peer, sent=True)} udp sport {port}"
 
 
 def connections(peer: str, port: int, *, sent: bool) -> str:

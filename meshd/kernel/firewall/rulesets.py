@@ -34,6 +34,11 @@ class RulesetTables:
         self._must_compare = False
 
     @property
+    def wanted(self) -> Mapping[Element, bytes]:
+        """The nftables set elements that the feature has asked for."""
+        return self._wanted
+
+    @property
     def inherited(self) -> Mapping[Element, bytes]:
         """The nftables set elements from the daemon's previous run that the feature has not asked for.
 
@@ -122,7 +127,7 @@ class RulesetTables:
         """Return the elements of the dynamic nftables map ``name``. Raises KernelError."""
         return self._firewall.expiring(name)
 
-    def relearn(self, old: Iterable[Element], new: Mapping[Element, Expiring]) -> bool:
+    def relearn(self, old: Mapping[Element, Expiring], new: Mapping[Element, Expiring]) -> bool:
         """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
         return self._firewall.relearn(old, new)
 

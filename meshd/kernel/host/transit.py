@@ -30,6 +30,7 @@ class Transit:
         self._tables = RulesetTables(self._guard, firewall)
         self._internal: Set[str] = frozenset()
         self.limited: Set[int] = frozenset()  # the IP versions that the table limits
+        self.relay_device = ""  # the tunnel, while this host relays. relays/rules.py confines its packets
 
     def enable(self, version: int) -> None:
         """Turn on forwarding of one IP version if it is off. Raises KernelError."""
@@ -73,17 +74,26 @@ class Transit:
 
     def remove(self) -> None:
         """Turn off the forwarding that meshd has turned on, and delete the table. Raises KernelError."""
+        self._switch_off(self._versions())
+        self._internal = frozenset()
+        self._limit(frozenset())
+
+    def disable(self, version: int) -> None:
+        """Turn off forwarding of one IP version, if meshd has turned it on. Raises KernelError."""
+        self._switch_off(self._versions() & {version})
+        if _read(version, "all", "forwarding") == 0:
+            self._limit(self._versions() - {version})
+
+    def _switch_off(self, versions: Set[int]) -> None:
         guards = [name for name, _ in self._firewall.socket.tables() if name.endswith(f"_{self._guard.name}")]
         shared = sum(map(names.is_our_table, guards)) > 1  # another cluster on this host forwards too
         with failures.as_kernel_error("turning off forwarding"):
-            for version in () if shared else self._versions():
+            for version in () if shared else versions:
                 routers, redirects = _routers(version, _devices()), _read(version, "all", "accept_redirects")
                 _write(version, "all", "forwarding", 0)
                 _write(version, "all", "accept_redirects", redirects or 0)  # IPv4's switch also sets this
                 for name in routers:
                     _write(version, name, DEVICE_SWITCH[version], 1)
-        self._internal = frozenset()
-        self._limit(frozenset())
 
     def _versions(self) -> frozenset[int]:
         """Return the IP versions that the table has to limit.
@@ -99,9 +109,10 @@ class Transit:
 
     def _limit(self, versions: Set[int]) -> None:
         devices = _devices() if versions or self._internal else []
-        self._guard.limit(
-            {version: _routers(version, devices) for version in versions}, devices, self._internal
-        )
+        routers = {version: _routers(version, devices) for version in versions}
+        if self.relay_device and 6 in routers:
+            routers[6].append(self.relay_device)
+        self._guard.limit(routers, devices, self._internal)
         self._tables.change(self._guard.take_changes())
         self.limited = versions
 

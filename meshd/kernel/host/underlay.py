@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.config import MTU_DEFAULT, ROUTE_PROTOCOL
+from meshd.config import LAN_ADDRESS_PROTOCOL, MTU_DEFAULT, ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
 from meshd.kernel.devices.linkdump import LinkInfo
@@ -79,7 +79,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
 
     here = _with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
     told = _candidates(held, devices, ours, here)
-    ip = ownaddress.choose(wanted, told, source)
+    moving = {each.ip for each in held if each.protocol == LAN_ADDRESS_PROTOCOL}
+    ip = ownaddress.choose(wanted, [each for each in told if each.ip not in moving], source)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}

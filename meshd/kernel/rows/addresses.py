@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from meshd.config import ROUTE_PROTOCOL
+from meshd.config import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Addr
 
@@ -78,7 +78,12 @@ class AddressInfo(NamedTuple):
 
     @property
     def lasting(self) -> bool:
-        """Whether the address is stable: IPv4, or IPv6 and not temporary, deprecated or tentative."""
+        """Whether the address is stable: IPv4, or IPv6 and not temporary, deprecated or tentative.
+
+        A service's LAN address is not, because it moves between hosts.
+        """
+        if self.protocol == LAN_ADDRESS_PROTOCOL:
+            return False
         return len(self.ip) == 4 or not self.flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_TENTATIVE)
 
 

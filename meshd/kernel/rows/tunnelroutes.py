@@ -32,7 +32,7 @@ from meshd.kernel.rows.hostroutes import (
     RTAX_MTU,
     RTMSG,
 )
-from meshd.plan.names import NAME_TABLE
+from meshd.plan.names import NAME_TABLE, RECEIVED_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 
@@ -114,7 +114,7 @@ class TunnelRoutes:
         return {
             Route(devices.get(route.devices[0], ""), route.ip, b"", table=table): route.mtu
             for family in _FAMILIES
-            for table in (LOCAL_TABLE, NAME_TABLE)
+            for table in (LOCAL_TABLE, NAME_TABLE, RECEIVED_TABLE)
             for route in hostroutes.read(self._link, family, table, LIMIT_PROTOCOL)
             if route.metric == LIMIT_METRIC and route.devices
         }
@@ -134,6 +134,9 @@ class TunnelRoutes:
                 requests += hostroutes.put([full], index, mtus[route])
             else:
                 requests += hostroutes.delete([full], index)
+        needed = any(route.table == RECEIVED_TABLE for route in held if route.dev not in ours)
+        needed |= any(route.table == RECEIVED_TABLE for route in mtus)
+        requests.append(_received_rule(rules.RTM_NEWRULE if needed else rules.RTM_DELRULE))
         ignored = (*_IGNORED, errno.ENODEV, errno.ENETDOWN)
         failures.check("route that sets an MTU for a narrow path", self._link.transact(requests), ignored)
 
@@ -192,6 +195,14 @@ class TunnelRoutes:
         for attribute, value in ((rules.FRA_SPORT_RANGE, source_ports), (rules.FRA_DPORT_RANGE, ports)):
             match += frames.attribute(attribute, value) if value else b""
         return rules.request(kind, family, rules.PRIORITY, self._table, match)
+
+
+def _received_rule(kind: int) -> bytes:
+    """Pack a request about the rule ``not iif lo lookup RECEIVED_TABLE``, which all clusters share."""
+    match = frames.string(rules.FRA_IIFNAME, "lo") + rules.AS_KERNEL
+    return rules.request(
+        kind, socket.AF_INET, rules.PRIORITY, RECEIVED_TABLE, match, flags=rules.FIB_RULE_INVERT
+    )
 
 
 def _mtu(route: Attributes) -> int:

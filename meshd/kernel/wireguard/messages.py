@@ -25,7 +25,7 @@ WGALLOWEDIP_A_FAMILY, WGALLOWEDIP_A_IPADDR, WGALLOWEDIP_A_CIDR_MASK = 1, 2, 3
 WGPEER_F_REMOVE_ME, WGPEER_F_REPLACE_ALLOWEDIPS = 1, 2
 
 NETLINK_GENERIC = 16
-# Peers per message: an attribute holds at most 64 KiB, and a peer takes 120 to 132 bytes.
+# Peers per message: an attribute holds at most 64 KiB, and a peer takes at most 204 bytes.
 PEERS_TOGETHER = 256
 NEVER = float("inf")
 
@@ -163,15 +163,16 @@ def _in_messages(family: int, name: str, peers: Iterable[bytes]) -> list[bytes]:
 def _peer(key: bytes, peer: Peer) -> bytes:
     allowed = (
         frames.attribute(WGALLOWEDIP_A_FAMILY, _U16.pack(socket.AF_INET6))
-        + frames.attribute(WGALLOWEDIP_A_IPADDR, peer.address)
-        + frames.attribute(WGALLOWEDIP_A_CIDR_MASK, bytes([8 * len(peer.address)]))
+        + frames.attribute(WGALLOWEDIP_A_IPADDR, ip)
+        + frames.attribute(WGALLOWEDIP_A_CIDR_MASK, bytes([bits]))
+        for ip, bits in sorted(peer.allowed)
     )
     return (
         frames.attribute(WGPEER_A_PUBLIC_KEY, key)
-        + frames.attribute(WGPEER_A_ENDPOINT, _sockaddr(peer.endpoint, peer.port))
+        + (frames.attribute(WGPEER_A_ENDPOINT, _sockaddr(peer.endpoint, peer.port)) if peer.endpoint else b"")
         + frames.attribute(WGPEER_A_KEEPALIVE, _U16.pack(peer.keepalive))
         + frames.u32(WGPEER_A_FLAGS, WGPEER_F_REPLACE_ALLOWEDIPS)
-        + frames.nested(WGPEER_A_ALLOWEDIPS, frames.nested(1, allowed))
+        + frames.nested(WGPEER_A_ALLOWEDIPS, b"".join(frames.nested(1, each) for each in allowed))
     )
 
 
@@ -183,12 +184,16 @@ def _sockaddr(ip: bytes, port: int) -> bytes:
 def _parse_peer(peer: Mapping[int, bytes], now: float) -> PeerState:
     where = peer.get(WGPEER_A_ENDPOINT, b"")
     entries = map(frames.attributes, frames.array(peer.get(WGPEER_A_ALLOWEDIPS, b"")))
-    allowed = [one.get(WGALLOWEDIP_A_IPADDR, b"") for one in entries]
+    allowed = [
+        (one.get(WGALLOWEDIP_A_IPADDR, b""), int.from_bytes(one.get(WGALLOWEDIP_A_CIDR_MASK, b"")))
+        for one in entries
+    ]
     at, _ = _TIME.unpack(peer.get(WGPEER_A_LAST_HANDSHAKE_TIME, bytes(_TIME.size)))
     return PeerState(
-        address=allowed[0] if len(allowed) == 1 else b"",
+        address=allowed[0][0] if len(allowed) == 1 else b"",
         endpoint=where[4:8] if len(where) == 16 else where[8:24],
         port=int.from_bytes(where[2:4], "big"),
         keepalive=frames.number(peer.get(WGPEER_A_KEEPALIVE)),
         silent_s=now - at if at else NEVER,
+        several=frozenset(allowed if len(allowed) > 1 else ()),
     )

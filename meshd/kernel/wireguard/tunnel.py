@@ -19,7 +19,17 @@ from meshd.kernel.wireguard.userspace import UserspaceWireguard
 from meshd.model import HostId
 from meshd.plan import names
 from meshd.plan.objects import Addr
-from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Steps, Tunnel, TunnelState
+from meshd.plan.tunnel import (
+    ADDRESS,
+    ENABLE_IPV6,
+    PREFIX_BITS,
+    SITE,
+    WITHOUT_DEVICE,
+    Device,
+    Steps,
+    Tunnel,
+    TunnelState,
+)
 
 Kind = Literal["kernel", "wireguard-go", ""]
 """The WireGuard implementation that a host has, or "" for none."""
@@ -63,11 +73,13 @@ class Wireguard:
             raise _with_advice(error) from None
         if seen is None:
             return TunnelState(None, routes)
-        held = addresses.read(self._netlink, socket.AF_INET6)
-        if any(each.ifindex == index and each.ip == want.address for each in held):
+        held = {each.ip for each in addresses.read(self._netlink, socket.AF_INET6) if each.ifindex == index}
+        if want.address in held:
             routes |= {ADDRESS}
         key, port, peers = self._wireguard(seen).read(want.name)
-        return TunnelState(Device(seen.alias, seen.mtu, key, port, seen.up, seen.master), routes, peers)
+        relayed = frozenset(ip for ip in held if ip.startswith(SITE) and ip != want.address)
+        device = Device(seen.alias, seen.mtu, key, port, seen.up, seen.master)
+        return TunnelState(device, routes, peers, relayed)
 
     def bar(self, want: Tunnel) -> None:
         """Add the routes that drop tunnel packets while WireGuard is unavailable. Raises KernelError."""
@@ -103,6 +115,10 @@ class Wireguard:
         if ADDRESS in steps.routes:
             send(self._netlink, addresses.put([Addr(want.name, want.address, 128)], {want.name: index}))
         self._barrier.put(want, steps.routes, index)
+        for pack, ips in ((addresses.put, steps.new_addresses), (addresses.delete, steps.old_addresses)):
+            if ips:
+                requests = pack([Addr(want.name, ip, PREFIX_BITS) for ip in sorted(ips)], {want.name: index})
+                send(self._netlink, requests, errno.EADDRNOTAVAIL)
         if steps.removed or steps.peers:
             wireguard = self._wireguard(linkdump.get(self._netlink, want.name))
             wireguard.remove_peers(want.name, steps.removed)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from meshd.errors import KernelError
 from meshd.kernel.wireguard.messages import NEVER
+from meshd.model import Address, text_ip
 from meshd.plan.tunnel import Peer, PeerState
 from meshd.wire.hostkeys import public_key
 
@@ -73,13 +74,13 @@ class UserspaceWireguard:
 
 
 def _peer(key: bytes, peer: Peer) -> list[str]:
-    ip = ipaddress.ip_address(peer.endpoint)
+    endpoint = [f"endpoint={Address.unpack(peer.endpoint, peer.port)}"] if peer.endpoint else []
     return [
         f"public_key={key.hex()}",
-        f"endpoint={f'[{ip}]' if ip.version == 6 else ip}:{peer.port}",
+        *endpoint,
         f"persistent_keepalive_interval={peer.keepalive}",
         "replace_allowed_ips=true",
-        f"allowed_ip={ipaddress.ip_address(peer.address)}/{8 * len(peer.address)}",
+        *(f"allowed_ip={text_ip(ip)}/{bits}" for ip, bits in sorted(peer.allowed)),
     ]
 
 
@@ -100,19 +101,20 @@ def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
         if key == "public_key":
             yield attrs
             attrs = {}
-        # A peer should have only one allowed IP. If it has several, report "", which differs from the desired
-        # value and so makes meshd rewrite the peer.
-        attrs[key] = "" if key == "allowed_ip" and key in attrs else value
+        attrs[key] = f"{attrs[key]} {value}" if key == "allowed_ip" and key in attrs else value
     yield attrs
 
 
 def _parse_peer(attrs: Mapping[str, str], now: float) -> PeerState:
     host, _, port = attrs.get("endpoint", "").rpartition(":")
-    allowed, at = attrs.get("allowed_ip", "").partition("/")[0], int(attrs.get("last_handshake_time_sec", 0))
+    prefixes = (each.partition("/") for each in attrs.get("allowed_ip", "").split())
+    allowed = [(ipaddress.ip_address(ip).packed, int(bits)) for ip, _, bits in prefixes]
+    at = int(attrs.get("last_handshake_time_sec", 0))
     return PeerState(
-        address=ipaddress.ip_address(allowed).packed if allowed else b"",
+        address=allowed[0][0] if len(allowed) == 1 else b"",
         endpoint=ipaddress.ip_address(host.strip("[]")).packed if host else b"",
         port=int(port or 0),
         keepalive=int(attrs.get("persistent_keepalive_interval", 0)),
         silent_s=now - at if at else NEVER,
+        several=frozenset(allowed if len(allowed) > 1 else ()),
     )

@@ -57,8 +57,11 @@ def comment(hook: Hook, table: str) -> str:
     return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
 
 
-def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
-    """Return the rules that lift a base chain's default drop. ``devices`` names the host's interfaces."""
+def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = "") -> Plan:
+    """Return the rules that lift a base chain's default drop.
+
+    ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
+    """
     theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
     places = defaultdrop.insertion_points(base, theirs)
     if base["hook"] == "input":
@@ -72,6 +75,8 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str]) -> Plan:
     else:
         exceptions = [*_docker_bridges(theirs.get(base["name"], ()), devices), *_lookalikes(devices)]
         accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
+        if relay_device and base["family"] != "ip":
+            accepts.append([*(_interface(way, relay_device) for way in ("iifname", "oifname")), _ACCEPT])
     return Plan([each for place in places for each in _additions_at(place, exceptions, accepts)])
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from meshd.clients.context import ClientContext
 from meshd.dns.records import StaticNames
 from meshd.policy.context import PolicyContext
 from meshd.policy.editor import Editor
@@ -22,3 +23,4 @@ class ApplyContext:
     service_ctx: ServiceContext
     declarations: Declarations
     static_names: StaticNames
+    client_ctx: ClientContext

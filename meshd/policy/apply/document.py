@@ -1,10 +1,15 @@
 """Parses and validates the file that `meshctl apply` takes (docs/apply.md). No I/O."""
 
+import base64
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import msgspec
+
 from meshd import config
+from meshd.clients.add import ClientRequest, parse_key
 from meshd.dns.records import read_address, read_name
+from meshd.endpoints.request import EndpointName
 from meshd.errors import BadRequest
 from meshd.model import Rule
 from meshd.policy.apply import tables
@@ -24,6 +29,7 @@ from meshd.policy.selectors import (
     with_exceptions,
 )
 from meshd.services import spec
+from meshd.state import labels
 from meshd.state.networks.request import NetworkRequest
 
 FORMAT = 1
@@ -61,6 +67,14 @@ class Expectation(NamedTuple):
         return tuple(dict.fromkeys(self.sources + self.destinations))
 
 
+class WantedClient(NamedTuple):
+    """The options of one `meshctl client add`, and the name of the host on which it runs."""
+
+    place: Place
+    host: str
+    request: ClientRequest
+
+
 class Section(NamedTuple):
     """What the file says about one network."""
 
@@ -71,6 +85,7 @@ class Section(NamedTuple):
     rules: list[Rule]  # the allow rules; plan.py fills in their network id later
     tests: list[Expectation]
     selectors: dict[Selector, Place]  # where each selector of a service, isolation or rule first appears
+    clients: dict[str, WantedClient]  # by name, in lower case
 
 
 class Document(NamedTuple):
@@ -96,7 +111,7 @@ def parse(name: str, content: bytes) -> Document:
 
 
 def _section(name: str, table: Table) -> Section:
-    table.check_keys(*NETWORK_KEYS, "service", "isolate", "allow", "test")
+    table.check_keys(*NETWORK_KEYS, "service", "client", "isolate", "allow", "test")
     request = NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
@@ -129,7 +144,37 @@ def _section(name: str, table: Table) -> Section:
         with table.source.at(*entry.place):  # check after each entry, because lists multiply
             check_counts(name, len(rules), 0)
     tests = [*map(_test, table.tables("test"))]
-    return Section(table.place, request, services, isolate, [*rules], tests, selectors)
+    return Section(
+        table.place,
+        request,
+        services,
+        isolate,
+        [*rules],
+        tests,
+        selectors,
+        _clients(name, table.table("client")),
+    )
+
+
+def _clients(network: str, clients: Table) -> dict[str, WantedClient]:
+    found = {}
+    for name in clients.values:
+        table = clients.table(name)
+        table.check_keys("host", "public_key", "port", "labels", required=("host", "public_key"))
+        text, pairs, port = table.text("public_key"), table.pairs("labels"), table.number("port", 65535)
+        with table.source.at(*table.place):
+            key = base64.b64encode(parse_key(text)).decode()
+            labels.from_mapping(pairs)
+        try:
+            checked = msgspec.convert(name, EndpointName)
+        except msgspec.ValidationError:
+            hint = "use up to 63 letters, digits, '_', '.' and '-', starting with a letter or digit"
+            raise table.error("invalid name", hint) from None
+        if name.lower() in found:
+            raise table.error(f"client {name} appears twice, because case does not matter in its name")
+        request = ClientRequest(network, checked, key, port, pairs)
+        found[name.lower()] = WantedClient(table.place, table.text("host"), request)
+    return found
 
 
 def _services(services: Table) -> dict[str, spec.Settings]:
@@ -137,7 +182,15 @@ def _services(services: Table) -> dict[str, spec.Settings]:
     for key in services.values:
         table = services.table(key)
         table.check_keys(
-            "select", "ports", "publish", "check", "affinity", "spread", "https", required=("ports",)
+            "select",
+            "ports",
+            "publish",
+            "check",
+            "affinity",
+            "spread",
+            "https",
+            "lan_addresses",
+            required=("ports",),
         )
         given = spec.Settings(
             ports=table.texts("ports"),
@@ -147,6 +200,7 @@ def _services(services: Table) -> dict[str, spec.Settings]:
             affinity=table.flag("affinity"),
             https=table.texts("https"),
             spread=table.flag("spread"),
+            lan_addresses=table.texts("lan_addresses"),
         )
         with table.source.at(*table.place):
             name, settings = spec.parse_name(key), spec.parse_settings(given)

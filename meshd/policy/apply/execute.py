@@ -3,7 +3,9 @@
 A flow that is allowed both before and after is never interrupted, and one that is denied in both never
 passes. order.py decides which policy changes precede the changes to services, and which follow. Also:
 
-* Ports are unpublished first and published last, because a published port is a way in from outside.
+* Ports are unpublished first and published last, because a published port is a way in from outside. A LAN
+  address stays with its holder meanwhile, and handover.py spares its ports where that is safe.
+* WireGuard clients are removed first and added last, for the same reason.
 * A new network is created after its policy, so that its first endpoint is protected.
 * Networks are removed before others are created, so that a new one can take over a subnet.
 """
@@ -20,7 +22,9 @@ from meshd.networks.ensure import create_once
 from meshd.networks.removal import remove_network
 from meshd.networks.update import update_network
 from meshd.plan import portranges
+from meshd.policy.apply import clients
 from meshd.policy.apply.context import ApplyContext
+from meshd.policy.apply.handover import early_services
 from meshd.policy.apply.order import Step, order
 from meshd.policy.apply.plan import Target
 from meshd.policy.apply.survey import Plan
@@ -34,11 +38,13 @@ async def execute(apply_ctx: ApplyContext, plan: Plan) -> list[str]:
     """Make a plan's changes and return warnings. If it raises MeshdError, the plan may be half applied."""
     run = _Run(apply_ctx, plan.targets)
     try:
+        await clients.remove_all(apply_ctx.client_ctx, plan.clients.remove)
         await run.all()
         for name, ip in plan.dns_add:
             await dns.add(apply_ctx.cluster, dns.RecordRequest(name, text_ip(ip)))
         for name, ip in plan.dns_remove:
             await dns.remove(apply_ctx.cluster, name, text_ip(ip))
+        run.warnings += await clients.add_all(apply_ctx.client_ctx, plan.clients.add)
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
         again = "apply the file again to finish; --dry-run shows what is left"
@@ -66,12 +72,14 @@ class _Run:
                 await remove_network(self._cluster, target.present.id.hex())
         self._targets = [target for target in self._targets if not target.remove]
         orders = [order(target.present.policy, target.policy) for target in self._targets]
-        await self._set_services(lambda target: _with_common_ports(target.present.services, target.services))
+        early = {target.present.id: early_services(target, self._targets) for target in self._targets}
+        await self._set_services(lambda target: early[target.present.id], manage.Phase.TAKING_OVER)
+        await self._set_services(lambda target: _with_common_ports(early[target.present.id], target.services))
         for steps in zip(*(each.before for each in orders), strict=True):
             await self._commit_step(steps)
         for target in self._targets:
             await self._change_network(target)
-        await self._set_services(lambda target: _with_common_ports(target.services, target.present.services))
+        await self._set_services(lambda target: _with_common_ports(target.services, early[target.present.id]))
         for steps in zip(*(each.after for each in orders), strict=True):
             await self._commit_step(steps)
         await self._set_services(lambda target: target.services)
@@ -103,7 +111,9 @@ class _Run:
                 update,
             )
 
-    async def _set_services(self, wanted: Callable[[Target], Mapping[str, Settings]]) -> None:
+    async def _set_services(
+        self, wanted: Callable[[Target], Mapping[str, Settings]], phase: manage.Phase = manage.Phase.INTERIM
+    ) -> None:
         """Give each network exactly the services that ``wanted`` returns, and wait for all hosts."""
         changed = []
         for target in self._targets:
@@ -113,7 +123,7 @@ class _Run:
                 before.keys() | after.keys(), key=after.__contains__
             ):  # removals come first, because they free addresses
                 if before.get(name) != after.get(name):
-                    await self._set_service(network, name, before.get(name), after.get(name))
+                    await self._set_service(network, name, before.get(name), after.get(name), phase)
                     changed.append(service_id(network, name))
             self._services[network] = after
         items = [item for id_ in changed if (item := self._cluster.store.get(Kind.SERVICE, id_))]
@@ -121,17 +131,23 @@ class _Run:
             await self.rollout.confirm(items[start : start + RECORDS_AT_ONCE])
 
     async def _set_service(
-        self, network: NetworkId, name: str, before: Settings | None, after: Settings | None
+        self,
+        network: NetworkId,
+        name: str,
+        before: Settings | None,
+        after: Settings | None,
+        phase: manage.Phase,
     ) -> None:
         path = f"{network.hex()}/{name}"
         if after is None:
             await manage.remove(self._apply_ctx.service_ctx, path)
         elif before is None:
             request = ServiceRequest(network.hex(), name, **after._asdict())
-            self.warnings += (await manage.create(self._apply_ctx.service_ctx, request)).warnings
+            self.warnings += (await manage.create(self._apply_ctx.service_ctx, request, phase=phase)).warnings
         else:
+            changes = ServiceUpdate(**after._asdict())
             self.warnings += (
-                await manage.update(self._apply_ctx.service_ctx, path, ServiceUpdate(**after._asdict()))
+                await manage.update(self._apply_ctx.service_ctx, path, changes, phase=phase)
             ).warnings
 
 

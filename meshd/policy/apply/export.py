@@ -1,7 +1,8 @@
-"""Writes networks, services, DNS records and policy as a file that document.py accepts. No I/O."""
+"""Writes networks, services, clients, DNS records and policy as a file that document.py accepts. No I/O."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from meshd.clients.listing import ClientShape
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.model import Isolation, Network, text_ip
 from meshd.policy import requests, spelling
@@ -15,13 +16,16 @@ from meshd.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_optio
 from meshd.state.networks.request import BUILTIN_NAMES
 
 
-def export(networks: Iterable[Present], dns: Mapping[str, Iterable[bytes]]) -> str:
+def export(
+    networks: Iterable[Present], dns: Mapping[str, Iterable[bytes]], clients: Sequence[ClientShape] = ()
+) -> str:
     """Return the file's text. The output is sorted, so the same cluster state always gives the same text."""
     lines = [f"version = {FORMAT}"]
     for each in sorted(networks, key=lambda each: each.network.name):
         unused_builtin = each.network.name in BUILTIN_NAMES and not any(each.policy)
         if not (unused_builtin or each.network.removing):
             lines += _section(each)
+            lines += _clients(client for client in clients if client.network == each.network.name)
     if dns:
         lines += ["", "[dns]", *_assignments({name: sorted(map(text_ip, dns[name])) for name in sorted(dns)})]
     return "\n".join(lines) + "\n"
@@ -60,8 +64,17 @@ def _section(present: Present) -> Iterator[str]:
         yield from _assignments({
             "select": ",".join(service.selector), "ports": service.ports, "publish": service.published,
             "check": service.check, "affinity": service.affinity, "spread": service.spread,
-            "https": service.https,
+            "https": service.https, "lan_addresses": service.lan_addresses,
         })  # fmt: skip
+
+
+def _clients(clients: Iterable[ClientShape]) -> Iterator[str]:
+    for each in clients:
+        yield from ("", f"[network.{key(each.network)}.client.{key(each.name)}]")
+        labels = dict(sorted(each.labels.items()))
+        yield from _assignments(
+            {"host": each.host, "public_key": each.public_key, "port": each.port, "labels": labels}
+        )
 
 
 def _settings(network: Network) -> dict[str, object]:

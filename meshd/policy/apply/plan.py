@@ -31,8 +31,8 @@ class Difference(msgspec.Struct, frozen=True):
     """One difference between the file and the cluster."""
 
     action: Literal["add", "change", "remove"]
-    kind: Literal["network", "service", "dns", "isolation", "rule"]
-    name: str  # the name of the network, the service (NETWORK/NAME) or the DNS record
+    kind: Literal["network", "service", "client", "dns", "isolation", "rule"]
+    name: str  # the name of the network, the service or client (NETWORK/NAME), or the DNS record
     detail: str = ""
 
 

@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from meshd.clients import listing
 from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.http.route import Call, Route
 from meshd.policy import twins
@@ -38,14 +39,14 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Exported(msgspec.Struct, frozen=True):
-    """The text of a file for POST /v1/apply. ``warnings`` name exceeded limits and omitted networks."""
+    """The text of a file for POST /v1/apply. ``warnings`` name exceeded limits and omitted objects."""
 
     toml: str
     warnings: list[str] = []
 
 
 async def _apply_file(apply_ctx: ApplyContext, call: Call, body: ApplyRequest) -> Applied:
-    """Make the networks, services, DNS records and policy match a file."""
+    """Make the networks, services, clients, DNS records and policy match a file."""
     cluster = apply_ctx.cluster
     parsed = await trio.to_thread.run_sync(document.parse, body.name, body.content)
     turn = nullcontext() if body.dry_run else apply_ctx.cluster_lock.held("apply", WAIT_S)
@@ -58,7 +59,9 @@ async def _apply_file(apply_ctx: ApplyContext, call: Call, body: ApplyRequest) -
     if parsed.empty:
         warnings.append(f"{body.name} is empty")
     warnings += twins.warnings(cluster, apply_ctx.policy_ctx.service_table, apply_ctx.policy_ctx.policies)
-    return Applied(changes, plan.checked.passed, body.dry_run, plan.checked.warnings + warnings)
+    return Applied(
+        changes, plan.checked.passed, body.dry_run, plan.checked.warnings + plan.clients.warnings + warnings
+    )
 
 
 async def _execute_with_retry(
@@ -81,14 +84,19 @@ async def _execute_with_retry(
 
 
 async def _export_file(apply_ctx: ApplyContext, call: Call) -> Exported:
-    """Write the networks, services, DNS records and policy as a file."""
+    """Write the networks, services, clients, DNS records and policy as a file."""
+    clients = await listing.list_all(apply_ctx.client_ctx)
+    unknown = [each for each in clients if each.state == "unknown"]
     async with apply_ctx.editor.lock:  # a running `apply` has temporary rules: don't export them
         present, dns = [*survey.current_networks(apply_ctx)], dict(apply_ctx.static_names)
-    text = await trio.to_thread.run_sync(export, present, dns)
+    text = await trio.to_thread.run_sync(
+        export, present, dns, [each for each in clients if each not in unknown]
+    )
     return Exported(
         text,
         [
             *exceeded_limits(present, text),
+            *(f"the file lacks client {each.network}/{each.name}: {each.problem}" for each in unknown),
             *twins.warnings(
                 apply_ctx.cluster, apply_ctx.policy_ctx.service_table, apply_ctx.policy_ctx.policies
             ),

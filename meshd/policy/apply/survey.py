@@ -11,14 +11,14 @@ from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import adopted, networks, removal, update
 from meshd.plan import portranges
 from meshd.policy import enforceable, newrules, scenes
-from meshd.policy.apply import checks, plan
+from meshd.policy.apply import checks, clients, plan
 from meshd.policy.apply.context import ApplyContext
 from meshd.policy.apply.document import Document, Section
 from meshd.policy.apply.order import State, missing
 from meshd.policy.apply.plan import Difference, Present, Target
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
-from meshd.services import labelspec, manage, spec
+from meshd.services import labelspec, lancheck, manage, spec
 from meshd.services.table import ServiceTable
 from meshd.state.internet import host_addresses
 from meshd.state.networks.added_subnets import plan_addition
@@ -34,12 +34,13 @@ class Plan(NamedTuple):
     dns_add: list[tuple[str, bytes]]
     dns_remove: list[tuple[str, bytes]]
     checked: checks.Checked  # the result of the file's tests, none of which has failed
+    clients: clients.ClientChanges
 
     def differences(self) -> list[Difference]:
         """List the changes, network by network."""
         targets = sorted(self.targets, key=lambda target: target.present.network.name)
         found = [difference for target in targets for difference in target.differences()]
-        return found + plan.dns_differences(self.dns_add, self.dns_remove)
+        return [*found, *self.clients.differences(), *plan.dns_differences(self.dns_add, self.dns_remove)]
 
 
 def current_networks(apply_ctx: ApplyContext) -> Iterator[Present]:
@@ -64,7 +65,11 @@ def current_networks(apply_ctx: ApplyContext) -> Iterator[Present]:
 async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool) -> Plan:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     cluster = apply_ctx.cluster
+    client_changes = await clients.compare(apply_ctx.client_ctx, document, prune=prune)
     source, there = document.source, {each.network.name: each for each in current_networks(apply_ctx)}
+    for name in there.keys() & {each.network for each in client_changes.remove}:
+        staying = [each for each in there[name].endpoints if not client_changes.removes(name, each)]
+        there[name] = there[name]._replace(endpoints=staying)
     restored = _restore_names(cluster, document, there)
     with source.at():
         if prune and document.empty:
@@ -72,7 +77,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
                 "the file is empty, so --prune would remove everything", "to do that, write: version = 1"
             )
         targets = {
-            name: _target_of_unmentioned(cluster, there[name], prune=prune)
+            name: _target_of_unmentioned(cluster, there[name], client_changes, prune=prune)
             for name in there
             if name not in document.networks
         }
@@ -93,8 +98,12 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
         checks.check, document, targets, scenes.resolvers(apply_ctx.policy_ctx.resolver), hosts
     )
     await _check_hosts(cluster, apply_ctx.policy_ctx.service_table, document, targets)
+    await clients.check(apply_ctx.client_ctx, document, targets, client_changes)
     return Plan(
-        [*targets.values()], *plan.dns_changes(document.dns, apply_ctx.static_names, prune=prune), checked
+        [*targets.values()],
+        *plan.dns_changes(document.dns, apply_ctx.static_names, prune=prune),
+        checked,
+        client_changes,
     )
 
 
@@ -112,7 +121,9 @@ def _restore_names(cluster: Cluster, document: Document, there: dict[str, Presen
     return restored
 
 
-def _target_of_unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
+def _target_of_unmentioned(
+    tables: Tables, network: Present, client_changes: clients.ClientChanges, *, prune: bool
+) -> Target:
     """Return the desired state of a network that the file does not mention."""
     if not prune or network.network.removing:
         return Target(network, network.services, network.policy)
@@ -124,7 +135,11 @@ def _target_of_unmentioned(tables: Tables, network: Present, *, prune: bool) -> 
     users = removal.blocking_endpoints(
         tables, networks.by_id(tables, network.id), tables.endpoints.on(network.id)
     )
-    plan.check_unused(network, sorted(tables.endpoints[id_].name for id_ in users))
+    endpoints = (tables.endpoints[id_] for id_ in users)
+    plan.check_unused(
+        network,
+        sorted(each.name for each in endpoints if not client_changes.removes(network.network.name, each)),
+    )
     return Target(network, {}, State(), remove=True)
 
 
@@ -156,12 +171,14 @@ async def _check_hosts(
     """Raise an error unless the hosts can carry out the changes.
 
     The hosts must support the changes and be able to enforce new isolations. Ports that are to be published
-    must be free on them.
+    must be free on them, and new LAN addresses on their LAN.
     """
     published = {port for target in targets.values() for port in _published(target.present.services)}
     with document.source.at():
         if sum(len(target.services) for target in targets.values()) > spec.SERVICES_MAX:
             raise Conflict(f"there would be more than {spec.SERVICES_MAX} services, which is the limit")
+        wanted = (each for target in targets.values() for each in target.services.values())
+        lancheck.check_count({text for each in wanted for text in each.lan_addresses})
     for name, section in document.networks.items():
         target = targets[name]
         id_, network = target.present.id, target.present.network
@@ -176,6 +193,7 @@ async def _check_hosts(
                 before = target.present.services.get(service)
                 manage.check_supported(cluster, _item(id_, network), service, settings, before)
                 await manage.check_published(cluster, service_table, _item(id_, network), settings, published)
+                await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
 
 
 def _published(services: Mapping[str, spec.Settings]) -> Iterator[portranges.PortRange]:

@@ -24,6 +24,7 @@ from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime import reports, wakeups
 from meshd.runtime.forwarding import ForwardingManager
+from meshd.runtime.reconcile.bypass import Bypass
 from meshd.runtime.reconcile.listener import EventListener
 from meshd.runtime.reconcile.pending import PendingAttach, PendingChanges
 from meshd.runtime.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallSchedule
@@ -86,11 +87,16 @@ class Reconciler:
         self._diff = SingleFlight(self._find_differences)
         # The error of the last attempt to read the kernel's objects, or None.
         self.trouble: KernelError | None = None
+        self._has_bypass = False
 
     # --- the features' rulesets -----------------------------------------------------------------------------
     def manage(self, ruleset: Ruleset) -> None:
         """Keep a feature's nftables tables in the kernel. Call this before ``start``."""
         self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._changes.add)
+
+    async def remove_ruleset(self, ruleset: Ruleset) -> None:
+        """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
+        await self.in_kernel_thread(self._rulesets.tables(ruleset).remove)
 
     async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, Usage]:
         """Return the elements that packets have added to the dynamic nftables set ``name``.
@@ -111,7 +117,9 @@ class Reconciler:
         """Return the elements of a ruleset's dynamic nftables map ``name``. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).expiring, name)
 
-    async def relearn(self, ruleset: Ruleset, old: Iterable[Element], new: dict[Element, Expiring]) -> bool:
+    async def relearn(
+        self, ruleset: Ruleset, old: dict[Element, Expiring], new: dict[Element, Expiring]
+    ) -> bool:
         """Replace elements of a ruleset's dynamic nftables sets. Return False if the kernel refuses."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).relearn, old, new)
 
@@ -246,6 +254,17 @@ class Reconciler:
         """Run blocking kernel work, such as creating a veth pair, on the reconciler's worker thread."""
         return await self._worker.run(function, *args)
 
+    async def set_bypass(self, bypass: Bypass | None) -> None:
+        """Let ``bypass`` follow all writes to the kernel, beginning with a comparison. None ends that."""
+        self._has_bypass = bypass is not None
+        await self.in_kernel_thread(self._writer.set_bypass, bypass)
+        if bypass is not None:
+            self.compare_soon()
+
+    def compare_soon(self) -> None:
+        """Request a full comparison with the kernel."""
+        self._comparisons.request(trio.current_time())
+
     async def exempt_from_barrier(self, port: str, spared: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
         await self.in_kernel_thread(self._writer.exempt_port, port, spared)
@@ -285,9 +304,9 @@ class Reconciler:
         return self._writer.status.counts
 
     @property
-    def has_barrier(self) -> bool:
-        """Whether the policy barrier is in use on this host."""
-        return self._writer.status.has_barrier
+    def filters_ports(self) -> bool:
+        """Whether a new bridge port may get tc filters: those of the policy barrier, or of a bypass."""
+        return self._writer.status.has_barrier or self._has_bypass
 
     async def diff(self) -> Findings:
         """Compare the desired state with a fresh kernel dump, without repairing anything.
@@ -318,6 +337,12 @@ class Reconciler:
                 seen = {kind: {*some} for kind, some in before.items()}
                 return {kind: [one for one in found[kind] if one in seen[kind]] for kind in found}
             before = found
+
+    async def check_tunnel(self) -> None:
+        """Compare the WireGuard tunnel with its desired state now, and repair it."""
+        want = self._tunnel()
+        if want is not None and self._changes.applied == self._changes.scheduled:
+            await self.in_kernel_thread(lambda: self.tunnels.ensure(want, deletions=False, look=True))
 
     def _tunnel(self) -> Tunnel | None:
         return self.tunnels.wanted({each.endpoint.network for each in self._attaches.values()})

@@ -24,6 +24,7 @@ from meshd.plan.rulesets import Changes, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime.forwarding import ForwardingManager
+from meshd.runtime.reconcile.bypass import Bypass, Written
 from meshd.runtime.reconcile.pending import Batch
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.tunnels import Tunnels
@@ -85,7 +86,18 @@ class KernelWriter:
         self._cpu_time = cpu_time
         self._cache = KernelCache()
         self._barrier = namespace.barrier
+        self._bypass: Bypass | None = None
         self._publish()
+
+    def set_bypass(self, bypass: Bypass | None) -> None:
+        """Tell ``bypass`` of all writes from now on, and close the former one, which would miss them."""
+        if self._bypass is not None:
+            self._bypass.close()
+        self._bypass = bypass
+
+    def _written(self, view: View) -> Written:
+        barred = {each.port for each in self._barrier.inherited}
+        return Written(view, self._cache.desired.parts, self._rulesets.elements, barred)
 
     def _publish(self) -> None:
         cache, barrier = self._cache, self._barrier
@@ -115,6 +127,9 @@ class KernelWriter:
         self._apply_with_tunnel(ops, desired, peers=peers)
         devices = (op.key for op in ops if isinstance(op, (PutLink, DelLink)))
         self._barrier.extend(self._cache.have.links, devices, has_rules=self._rulesets.marks_packets())
+        if self._bypass is not None:
+            changed = {**dict.fromkeys(networks, frozenset[EndpointId]()), **batch.endpoints}
+            self._bypass.after_changes(self._written(view), changed)
         self._enable_forwarding(view, networks | batch.endpoints.keys())
         self._publish()
 
@@ -169,6 +184,8 @@ class KernelWriter:
         result.repaired_extras += self._barrier.repair(
             links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
         )
+        if self._bypass is not None:
+            self._bypass.after_comparison(self._written(view))
         result.cut_off = [name for name in unrecorded if name not in links]
         self._enable_forwarding(view, view.networks.keys())
         self.repair_firewalls(now)
@@ -176,6 +193,8 @@ class KernelWriter:
 
     def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Write the features' set elements, after lifting the policy barrier where an isolation ends."""
+        if self._bypass is not None:
+            self._bypass.before_rules(elements)
         for _, changes in elements:
             self._barrier.lift(changes, self._cache.have.links)
         self._rulesets.write(elements)
@@ -218,6 +237,8 @@ class KernelWriter:
 
     def exempt_port(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
+        if self._bypass is not None:
+            self._bypass.spare(port, spared=exempt)
         self._barrier.spare(port, self._cache.have.links, spared=exempt)
         self._publish()
 
@@ -258,8 +279,8 @@ class KernelWriter:
             self._rulesets.tables(ruleset).remove()
 
     def release_forwarding(self) -> None:
-        """Turn off the forwarding that the daemon turned on, unless a network needs it."""
-        if not self._cache.have.firewall:
+        """Turn off the forwarding that the daemon turned on, unless a network or relaying needs it."""
+        if not self._cache.have.firewall and not self._forwarding.relay_device:
             self._forwarding.release()
 
 

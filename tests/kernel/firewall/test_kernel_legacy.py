@@ -107,7 +107,7 @@ def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(net
         ctypes.set_errno(errors.pop())
         return -1
 
-    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(getsockopt=getsockopt))
+    monkeypatch.setattr(legacy, "_libc", SimpleNamespace(getsockopt=getsockopt))
     for failures, chains in (([errno.EAGAIN] * 4, 1), ([errno.EAGAIN] * 5, 0), ([errno.EPERM], 0)):
         errors[:] = failures
         assert len(netns.call(legacy.closed_forward)) == chains
@@ -122,3 +122,15 @@ def test_a_ban_is_told_from_a_rule_for_one_protocol_or_for_everyone(netns, comma
     bans = {f"-s {ip}": True, f"-d {ip}": True, f"-s {ip} -p udp": False, f"! -s {ip}": False, "": False}
     load(netns, command, "; ".join(f"-A site {rule} -j DROP" for rule in bans))
     assert [by_address for *_, by_address in netns.call(legacy.drop_counts)] == [*bans.values()]
+
+
+def test_relayed_packets_are_judged_by_both_of_their_interfaces(netns):
+    for rules, dropped in {
+        "-A FORWARD -j DROP": True,
+        "-A FORWARD -i mw+ -o mw+ -j REJECT": True,
+        "-A FORWARD -o mw01234567 -j DROP": True,
+        "-A FORWARD -i mw+ -o eth0 -j DROP; -A FORWARD -i eth0 -o mw+ -j DROP": False,
+        "-A FORWARD -i mw+ -o mw+ -j ACCEPT; -A FORWARD -j DROP": False,
+    }.items():
+        load(netns, V6, rules)
+        assert netns.call(lambda: legacy.drops_ipv6_within("mw01234567")) is dropped, rules

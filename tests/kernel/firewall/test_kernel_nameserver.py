@@ -1,7 +1,7 @@
 """Where containers' DNS queries go: to the daemon's server while somebody answers there, else where they always went."""
 
 import socket
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
@@ -62,7 +62,7 @@ def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restor
         client.connect((site, 53))
         for beat, receiver in ((b"", meshd), (b"a query of the host", resolver), (b"", meshd)):
             netns.run("nft", "flush", "set", "inet", "meshd_names", "m_alive")
-            with udp(netns, "0.0.0.0") as own:
+            with udp(netns, "0.0.0.0") as own, nullcontext() if beat else pytest.raises(PermissionError):
                 own.sendto(beat, (NAME_SERVERS[0], 53))
             client.send(b"query")
             while (received := receiver.recvfrom(99))[0] != b"query":

@@ -6,7 +6,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.namespace import Namespace
 from meshd.plan.elements import SetSpec
-from meshd.plan.rulesets import Ruleset
+from meshd.plan.rulesets import Expiring, Ruleset
 
 SETS = {
     "ports": SetSpec("bridge", ("ifname",)),
@@ -183,3 +183,23 @@ def test_rules_that_the_kernel_refuses_leave_the_old_ones_in_force(start, netns)
     with pytest.raises(KernelError):
         start(CHAINS | {"bridge": "chain m_in { iifname @m_absent drop; }"}).fill()
     assert listed(netns) == before
+
+
+@pytest.mark.guest
+def test_a_learned_value_is_replaced_only_if_it_is_still_the_one_that_was_read(netns, start):
+    pins = SetSpec("inet", ("ipv4_addr",), ("classid",), learned=True, timeout_s=3600)
+    daemon = start(CHAINS, {**SETS, "pins": pins})
+    daemon.ports("mh1")
+    key = daemon.rules.key("pins", LOCALHOST)
+    first, second, third = ({key: Expiring(daemon.rules.value("pins", n), 60)} for n in (1, 2, 3))
+
+    def held():
+        return [each.data for each in netns.call(daemon.tables.expiring, "pins").values()]
+
+    assert netns.call(daemon.tables.relearn, {}, second)
+    assert not netns.call(daemon.tables.relearn, first, {})
+    assert held() == [second[key].data]
+    assert netns.call(daemon.tables.relearn, second, third)
+    assert held() == [third[key].data]
+    assert netns.call(daemon.tables.relearn, third, {})
+    assert held() == []

@@ -7,6 +7,7 @@ import pytest
 from meshd.kernel.namespace import Namespace
 from meshd.plan import clamp
 from meshd.plan.firewall import render
+from meshd.plan.names import RECEIVED_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 from meshd.state.pathcheck import Limit
@@ -68,6 +69,30 @@ def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
         assert netns.call(routes.limited), "the route may be another cluster's"
         netns.call(routes.limit, {}, {"a"})
     assert "mtu" not in netns.run("ip", "route", "get", f"{stem}2").stdout
+
+
+@pytest.mark.guest
+def test_received_packets_get_routes_that_the_hosts_own_packets_do_not_use(netns):
+    netns.run("ip", "-batch", "-", input="""
+        link set lo up
+        link add name a up type veth peer name b
+        link set dev b up
+        address add 10.1.0.1/24 dev a
+    """)  # fmt: skip
+    netns.run("sysctl", "-w", "net.ipv4.ip_forward=1")
+
+    def route(*flow):
+        return netns.run("ip", "route", "get", "10.1.0.2", *flow).stdout
+
+    with closing(netns.call(Namespace)) as kernel:
+        limit = kernel.tunnel_routes.limit
+        for _ in range(2):
+            netns.call(limit, {Route("a", ip("10.1.0.2"), b"", table=RECEIVED_TABLE): 1430}, {"a"})
+        netns.call(limit, {}, {"b"})  # another cluster must leave the rule alone
+        assert "mtu lock 1430" in route("from", "10.1.0.3", "iif", "a")
+        assert "mtu" not in route()
+        netns.call(limit, {}, {"a"})
+    assert str(RECEIVED_TABLE) not in netns.run("ip", "rule").stdout
 
 
 @pytest.mark.guest

@@ -90,3 +90,16 @@ def test_one_that_is_silent_or_not_there_is_an_error(monkeypatch):
     monkeypatch.setattr(userspace, "ANSWER_S", 0.001)
     assert refusal(GO.read, "mw0") == (errno.EIO, "wireguard-go, device mw0: timed out")
     assert refusal(GO.read, "mw1") == (errno.ENOENT, "wireguard-go, device mw1: No such file or directory")
+
+
+def test_a_relay_has_two_allowed_prefixes_and_can_keep_its_endpoint(answer):
+    relay = Peer(ip("fd6d::1"), b"", 7, relayed=frozenset({(ip("fd6e::"), 80)}))
+    request = answer()
+    GO.put_peers("mw0", {b"\xaa": relay})
+    said = request.result(60).split()
+    assert [line for line in said if line.startswith(("allowed_ip", "endpoint"))] == [
+        "allowed_ip=fd6d::1/128",
+        "allowed_ip=fd6e::/80",
+    ]
+    answer("\n".join(said[1:]) + "\nerrno=0\n\n")
+    assert GO.read("mw0")[2][b"\xaa"].several == relay.allowed

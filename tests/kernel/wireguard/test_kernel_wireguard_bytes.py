@@ -117,7 +117,9 @@ def test_what_wireguard_go_tells_is_read():
     assert (key.hex()[:8], port) == ("8f40c5ad", 17947)
     assert peers == {
         KEY: PeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
-        OTHER: PeerState(b"", V6.endpoint, 17948, 0, userspace.NEVER),
+        OTHER: PeerState(
+            b"", V6.endpoint, 17948, 0, userspace.NEVER, frozenset({(INSIDE, 128), (b"\n\0\0\0", 8)})
+        ),
     }
 
 
@@ -132,7 +134,7 @@ def test_a_peer_with_no_address_or_with_two_has_none_that_counts():
     two["attrs"][-1][1].extend(told(KEY, V6)["attrs"][-1][1])
     bare = {"attrs": [("WGPEER_A_PUBLIC_KEY", text(OTHER))]}
     assert messages.parse([encoded([("WGDEVICE_A_PEERS", [two, bare])])])[2] == {
-        KEY: PeerState(b"", V4.endpoint, 17947, 25, float("inf")),
+        KEY: PeerState(b"", V4.endpoint, 17947, 25, float("inf"), V4.allowed),
         OTHER: PeerState(b"", b"", 0, 0, float("inf")),
     }
 
@@ -209,5 +211,5 @@ def test_a_peer_whose_addresses_go_on_in_the_next_message_is_read_whole():
         parts = ([key, *settings, begun], [key, allowed])
         chunks = [encoded([("WGDEVICE_A_PEERS", [{"attrs": part}])]) for part in parts]
         assert messages.parse(chunks, now=lambda: 1030.0)[2] == {
-            KEY: PeerState(address, V4.endpoint, 17947, 25, 30.0)
+            KEY: PeerState(address, V4.endpoint, 17947, 25, 30.0, frozenset() if address else V4.allowed)
         }

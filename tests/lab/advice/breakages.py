@@ -334,9 +334,10 @@ ON_HOSTS = {
     ),
     "snat of running gossip": Breakage(  # NAT rules see only a flow's first packet, so the probes pass no rule
         "host1: iptables-nft -t nat -A POSTROUTING -o eth0 -p udp --dport 7947 -j SNAT --to-source 198.51.100.7\n"
-        "lan: nft 'table bridge site {{ chain c {{ type filter hook forward priority 0; udp dport 7947 drop; }}; }}'\n"
-        f"host1: {FLUSH_CONNTRACK}\nhost1: meshctl ping host2; true\nlan: nft delete table bridge site",
-        f"host1: iptables-nft -t nat -F\nhost1: {FLUSH_CONNTRACK}", "host1 rewrites UDP 7947", "ping host2",
+        # Otherwise host2 opens a flow too, and host1's answers in that flow keep their address.
+        "host1: nft 'table ip site {{ chain c {{ type filter hook prerouting priority raw; udp dport 7947 notrack; }}; }}'\n"
+        f"host1: {FLUSH_CONNTRACK}\nhost1: meshctl ping host2; true",
+        f"host1: iptables-nft -t nat -F\nhost1: nft delete table ip site\nhost1: {FLUSH_CONNTRACK}", "host1 rewrites UDP 7947", "ping host2",
     ).says("delete the NAT rule", ("host1", "nft list ruleset", "198.51.100.7")),
     "host's default route": Breakage("host1: ip route del default", HOSTS_ROUTE, "host1 has no route to 203.0.113.9", FAR).says(
         "restore the default route"

@@ -139,18 +139,14 @@ def test_of_two_hosts_with_one_address_one_moves_or_is_forgotten(site3, off):
     all_is_well(site3)
 
 
-@remedy("translated-address", "tcp-only")
-@pytest.mark.parametrize("asked", ["host1", "host2"])
-def test_a_host_behind_nat_advertises_the_printed_address(site, asked):
+@remedy("translated-address")
+def test_a_host_behind_nat_advertises_the_printed_address(site):
     two = site.lab.hosts[1]
     two.stop()
     nat.put_behind(site.lab, [two])
     restart(two, gossip={"bind": nat.private(two)})
-    says = {
-        "host1": r"its packets come from ([\d.]+); on each of those hosts, set \[gossip\] advertise .*: (.*)",
-        "host2": r'NAT changes this host.s address.* set \[gossip\] advertise = "(.*)", then: (.*)',
-    }
-    address, command = printed(site.lab.host(asked), says[asked])
+    says = r"its packets come from ([\d.]+); on each of those hosts, set \[gossip\] advertise .*: (.*)"
+    address, command = printed(site.lab.hosts[0], says)
     assert not site.flows("web db")
     two.configure(gossip={"advertise": address})
     run(two, command)

@@ -2,12 +2,11 @@
 
 import re
 import shlex
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 
 from meshctl.client import Client
-from meshctl.errors import CommandError
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
@@ -230,17 +229,31 @@ def test_an_address_that_a_rollback_could_not_restore_is_added_by_hand(bridged):
     reaches_wall(bridged)
 
 
+def fill_last_page(host):
+    """Add names of suitable lengths, until the journal's last page has no room for any record."""
+    client = Client(str(host.socket))
+
+    def add(number, padding):
+        client.post("dns", body={"name": f"n{number}{'x' * padding}", "address": "10.9.0.9"})
+        return int(run(host, "stat -c %s /var/lib/meshd/journal"))
+
+    first, size = add(100, 0), add(101, 0)
+    shortest = size - first
+    for number in range(102, 200):
+        if (room := -size % 4096) < 32:
+            return
+        size = add(number, min(max(room - 16, 0) % shortest, 25))
+    pytest.fail("the journal's last page could not be filled")
+
+
 @pytest.mark.remedy("bridge-revert")
 def test_a_rollback_finishes_once_the_disk_has_space(bridged):
     bridged.stop()
     run(bridged, "cp -a /var/lib/meshd /run/disk; mount -t tmpfs -o size=4m disk /var/lib/meshd")
     run(bridged, "cp -aT /run/disk /var/lib/meshd; systemctl start meshd")
     run(bridged, "meshctl bridge port add br0 card --confirm-within 40s")
+    fill_last_page(bridged)
     bridged.run("sh", "-c", "head -c 4m /dev/zero >/var/lib/meshd/filler")
-    client = Client(str(bridged.socket))
-    with suppress(CommandError):  # fill the journal's last page too
-        for number in range(200):
-            client.post("dns", body={"name": f"n{number}", "address": "10.9.0.9"})
     printed(bridged, "cannot remove card from its bridge .*space.* fix that cause")
     run(bridged, "rm /var/lib/meshd/filler")
     ends(bridged)

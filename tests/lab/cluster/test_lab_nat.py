@@ -33,15 +33,15 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     lab.down()
 
 
-def test_an_address_that_is_advertised_at_a_reload_brings_a_host_back(cloud: Lab) -> None:
+def _needs_tunnel(host: Host) -> bool:
+    status = host.status()
+    return bool(status["encryption"]) or any("needs WireGuard" in line for line in status["health"])
+
+
+def test_an_address_that_is_advertised_at_a_reload_makes_a_hidden_host_an_ordinary_one(cloud: Lab) -> None:
     first, _, third = cloud.hosts
-    wait_for(
-        "host1 names both addresses",
-        90,
-        lambda: any(
-            nat.private(third) in line and nat.public(third) in line for line in first.status()["health"]
-        ),
-    )
+    first.wait_alive(3)
+    wait_for("host3 asks for WireGuard or has it", 90, lambda: _needs_tunnel(third))
     third.configure(gossip={"advertise": nat.public(third)})
     assert "gossip.advertise" in str(third.json("reload"))
     wanted = {"host1": FIRST, **{host.name: nat.public(host) for host in cloud.hosts[1:]}}

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 import select
 import socket
 import struct
@@ -58,7 +59,7 @@ class Network:
     def run(self, name, host=None, *flags):
         ns = self.lab.container(f"{name[:3]}{next(_numbers)}")
         made = (host or self.one).json("attach", self.name, "--netns", ns, "--name", name, *flags)
-        return SimpleNamespace(ns=ns, ips=[ip.partition("/")[0] for ip in made["ips"]])
+        return SimpleNamespace(ns=ns, id=made["id"], ips=[ip.partition("/")[0] for ip in made["ips"]])
 
     def serve(self, ns, port=PORT):
         self.stack.enter_context(contextlib.closing(Server(ns, "server", port)))
@@ -167,7 +168,9 @@ def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
     dnssite.ask(worker.ns, "short.test")
 
     def in_kernel(ip):
-        return ip in host.run("nft", "list", "map", "bridge", "meshd_policy", "m_lapsed4").stdout
+        """Earlier tests' containers have looked up the same addresses, so the bridge port must match too."""
+        listed = host.run("nft", "list", "map", "bridge", "meshd_policy", "m_lapsed4").stdout
+        return re.search(rf'{worker.id[:8]}\w*" \. {ip} ', listed) is not None
 
     with connect(worker.ns, PUBLIC[1], PORT) as idle:
         exchange(idle)

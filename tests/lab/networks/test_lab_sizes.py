@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import product
 from pprint import pformat
 from typing import NamedTuple
 
@@ -125,8 +126,9 @@ def measured(host):
     return [member["path_mtu"] for member in host.get("members") if not member["self"]]
 
 
-def answered(flow, protocol, size, seconds=10.0):
-    return isinstance(ask(flow.ns, flow.ip, flow.port, protocol, size=size, seconds=seconds), tuple)
+def answered(flow, protocol, size, seconds=10.0, source=None):
+    answer = ask(flow.ns, flow.ip, flow.port, protocol, size=size, seconds=seconds, source=source)
+    return isinstance(answer, tuple)
 
 
 def forget_path_mtus(scene, *only):
@@ -246,6 +248,34 @@ def test_every_size_passes_a_narrow_path(scene, mtu, fragments):
                     found = lost_sizes(in_tunnel(flows), protocol, learning=protocol == "udp", sizes=sizes)
                     lost |= {(on, network, protocol, *flow): size for flow, size in found.items()}
     assert not lost, pformat(lost, width=120)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_one_client_port_reaches_a_backend_over_a_narrow_and_a_wide_path(scene, protocol):
+    """The backend's host changes the port of the second connection, so ICMP errors quote another port."""
+    ports, lost = iter(range(20_000, 21_000)), []
+    with narrow(scene, ROOMY, fragments=False):
+        for on in br_netfilter_modes(scene.lab):
+            for (network, flows), ipv6, order in product(scene.flows.items(), (False, True), (1, -1)):
+                forget_path_mtus(scene)
+                first, second = [e for e in flows if e.ns == scene.lab.lan and e.ipv6 == ipv6][::order]
+                source = "", next(ports)
+                assert answered(first, protocol, 1, source=source)
+                # A UDP flow may lose a datagram at each router that has a smaller MTU.
+                attempts = [10.0] if protocol == "tcp" else [SILENCE_S] * 30
+                if not any(answered(second, protocol, LARGE[0], each, source=source) for each in attempts):
+                    lost.append((on, network, second.name, second.ip))
+    assert not lost, pformat(lost, width=120)
+
+
+def test_a_container_adapts_after_its_host_has_learned_the_path_mtu_to_the_backend(scene):
+    set_br_netfilter(scene.lab, True)
+    flows = scene.flows["plain"]
+    with narrow(scene, NARROW, fragments=False):
+        forget_path_mtus(scene)
+        for name in ("entry host to published service", "container to service"):
+            chosen = [flow for flow in flows if flow.name == name]
+            assert lost_sizes(chosen, "udp", learning=True, sizes=LARGE[:1]) == {}
 
 
 def test_status_reports_the_ipv6_packets_that_cannot_cross_and_its_remedy_works(scene):

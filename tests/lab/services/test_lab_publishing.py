@@ -137,16 +137,12 @@ def test_callers_keep_their_backend_on_every_host_until_it_is_out(lab3, site, ov
     def insider():
         return {who(inside.ns, ip, 80, protocol) for ip in service["ips"] for protocol in PROTOCOLS}
 
-    def pins(host):
-        return wires.ip("netns", "exec", host.ns, "nft", "list", "map", "inet", "meshd_services", "m_pins4")
-
     assert {*backends(one, early), *insider()} == {old.name}
     new = site.backend(two, overlay)
     site.spread(service)
     assert {*backends(one, early), *backends(one, early, "udp"), *insider()} == {old.name}
     assert {*backends(one, late)} == {old.name, new.name}
-    wait_for("the pins to reach the other hosts", SPREAD_S, lambda: "expires" in pins(three))
-    assert backends(three, CLIENTS) == backends(one, CLIENTS)
+    wait_for("the pins to reach host3", SPREAD_S, lambda: backends(three, CLIENTS) == backends(one, CLIENTS))
 
     one.stop()
     one.start()

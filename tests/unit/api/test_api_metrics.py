@@ -1,5 +1,6 @@
 """What /metrics says, read back with prometheus_client's own parser; and what it costs who does not ask."""
 
+import math
 import subprocess
 import sys
 
@@ -64,7 +65,7 @@ async def test_each_figure_comes_from_its_own_source():
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
     here.gossip.send_errors, here.features.events.event_log.flapping_objects, here.disk.bytes = 11, 12, 0
     here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
-    here.node.anti_entropy.agreed_at = 987
+    here.node.alone_until, here.node.anti_entropy.agreed_at = 900, 987
     samples = page(here)[1]
     del samples["meshd_networks",]
     assert {key: value for key, value in samples.items() if value} == {
@@ -84,6 +85,19 @@ def test_a_host_that_is_alone_or_has_just_agreed_does_not_disagree(hosts, ago_s)
     here = World(hosts).hosts[0]
     here.node.anti_entropy.agreed_at = here.clock.now() - ago_s
     assert page(here)[1]["meshd_disagreement_seconds",] == 0
+
+
+@pytest.mark.parametrize("agreed_at", [-math.inf, 1000], ids=["never agreed", "agreed long ago"])
+def test_disagreement_counts_only_from_the_time_at_which_the_host_found_a_peer(agreed_at):
+    here, *others = World(3).hosts
+    here.node.anti_entropy.agreed_at = agreed_at
+    for other in others:
+        here.sees(other, Rank.FAILED)
+    here.world.time += 3600
+    for other in others:
+        here.sees(other, Rank.ALIVE)
+        here.world.time += 7
+    assert page(here)[1]["meshd_disagreement_seconds",] == 14
 
 
 @pytest.mark.parametrize(("missing", "stale", "drift"), [(0, 0, 0), (2, 0, 1), (0, 3, 1), (2, 3, 1)])

@@ -161,6 +161,7 @@ async def test_members_have_the_contracts_fields():
         "admitted": True,
         "draining": False,
         "gone": False,
+        "path": "direct", "via": None, "behind_nat": False, "public_address": None, "relays_for": [],
     }  # fmt: skip
     assert found[0]["self"] is True
     assert found[0]["last_seen_s"] == 0

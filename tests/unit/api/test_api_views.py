@@ -30,7 +30,9 @@ from tests.unit.diagnose.asking import ranked
 
 def status_of(host):
     api = host.api
-    return api_status.status(host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer)
+    return api_status.status(
+        host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer, api.accelerator
+    )
 
 
 def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself_is_not():

@@ -70,8 +70,19 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
 )  # fmt: skip
 def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     here = World(hosts).hosts[0]
+    here.world.time += 900
     here.node.anti_entropy.agreed_at = here.clock.now() - ago_s
     assert doctor.agreement(here) == Finding("agreement", *line)
+
+
+def test_a_host_that_has_just_found_a_peer_gets_a_minute_to_agree():
+    here, other = World(2).hosts
+    here.sees(other, Rank.FAILED)
+    here.world.time += 900
+    here.sees(other, Rank.ALIVE)
+    assert doctor.agreement(here).state == "ok"
+    here.world.time += 60
+    assert doctor.agreement(here).state == "warn"
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Traces to a port at another member's address."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.diagnose.evidence import END, LOOK
 from meshd.diagnose.facts import Facts, Reply, Rule, Seen, Survey
@@ -8,7 +9,7 @@ from meshd.diagnose.requests import TraceRequest
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
-from meshd.model import text_ip
+from meshd.model import Rank, text_ip
 from meshd.networks.networks import create_network
 from meshd.services import hostports, manage
 from meshd.services.spec import ServiceRequest
@@ -168,3 +169,59 @@ async def test_probes_through_dockers_bridge_are_followed_by_their_address_there
     assert found.verdict.startswith("host1 drops")
     assert site.question.ends[0].ip == "172.17.0.2"
     assert "saddr { 172.17.0.2," in found.remedy
+
+
+async def test_a_port_on_a_failed_host_is_no_success_without_a_probe(site):
+    site.one.sees(site.two, Rank.FAILED)
+    site.answers["host2", LOOK] = Unavailable("host2 did not answer", "try again")
+    found = await traced(site, 8080, None)
+    assert (found.ok, "host2" in found.verdict) == (False, True)
+
+
+async def test_an_endpoint_may_be_removed_during_the_trace(site, monkeypatch):
+    async def ask(*question):
+        site.one.endpoints.pop(b"\xbb" * 16, None)
+        return await site.ask(*question)
+
+    monkeypatch.setattr(queries, "ask", ask)
+    with pytest.raises(NotFound, match="db was removed"):
+        await traced(site, 8080, SILENT)
+
+
+async def test_the_container_is_examined_if_nat_hides_the_probes_address(site):
+    me = site.one.members[site.one.me]
+    me.facts = replace(me.facts, hidden=True)
+    found = await traced(site, 8080, REFUSED, answer="refused")
+    assert found.verdict.startswith("host2 forwards port 8080 to port 80 of db, but")
+
+
+@pytest.fixture
+async def replicated(monkeypatch):
+    """A site whose service shop has a backend on host2 and on host3, and publishes port 7000."""
+    site = Site(monkeypatch)
+    await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20",)))
+    for number, (host, name) in enumerate(((site.one, "web"), (site.two, "shop"), (site.three, "shop")), 7):
+        await attach(host, AttachRequest("blue", Netns(number, BOOT, "/p"), name=name))
+    with monkeypatch.context() as patch:
+        patch.setattr(queries, "ask", REAL_ASK)
+        request = ServiceRequest("blue", "shop", ("80",), published=("7000:80",))
+        await manage.create(site.one.features.services.ctx, request)
+    return site
+
+
+async def test_a_success_says_that_only_one_backend_was_tested(replicated):
+    found = await traced(replicated, 7000, Reply("answered"))
+    assert found.ok
+    assert any(step.detail.startswith("only one of 2 backends") for step in found.steps)
+
+
+@pytest.mark.parametrize(("lost", "ok"), [(0, True), (11, False), (12, False)])
+async def test_a_service_that_answers_only_the_first_connection_fails(replicated, lost, ok):
+    assert (await replicated.trace("shop", 80, Reply("answered", sent=12, lost=lost))).ok == ok
+
+
+@pytest.mark.parametrize(("narrow", "closed"), [("host2", "host3"), ("host3", "host2")])
+async def test_a_narrow_path_to_one_backend_does_not_hide_the_fault_of_another(replicated, narrow, closed):
+    replicated.answers[narrow, LOOK] = Facts(answer="answered", carried=1400)
+    replicated.answers[closed, LOOK] = Facts(answer="refused")
+    assert "forwards port 80 to port 80, but" in (await replicated.trace("shop", 80, REFUSED)).verdict

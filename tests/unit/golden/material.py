@@ -14,6 +14,7 @@ from meshd.messages import (
     BlockAnswer,
     BlockAsk,
     Buckets,
+    Challenge,
     Done,
     Held,
     Hold,
@@ -29,6 +30,7 @@ from meshd.messages import (
     PingReq,
     Query,
     Reply,
+    Response,
     Restarting,
     RowsAsk,
     RowsTold,
@@ -48,6 +50,8 @@ from meshd.model import (
     Attachment,
     Bridge,
     BridgePort,
+    Client,
+    ClientRemoval,
     Confirmed,
     ContainerRef,
     DnsRecord,
@@ -62,6 +66,8 @@ from meshd.model import (
     Item,
     Key,
     Kind,
+    LanClaim,
+    LanClaims,
     MemberFacts,
     Network,
     Noticed,
@@ -71,6 +77,7 @@ from meshd.model import (
     Replaced,
     RingKeyFacts,
     Roll,
+    Route,
     Rule,
     RuleHistory,
     Service,
@@ -169,6 +176,13 @@ ITEMS: dict[str, Item] = {
     "service-spread": Item(
         Kind.SERVICE, b"\x7c" * 16, Version(7, 0, A), Service(NET, "rtp", 9, (V4,), A, ports=("90-99:90-99/udp",), published=("192.0.2.0/24:90-99:90-99/udp",), spread=True)
     ),
+    "service-lan": Item(
+        Kind.SERVICE, b"\x9a" * 16, Version(7, 0, A), Service(NET, "door", 9, (V4,), A, published=("80:80/tcp",), lan_addresses=("192.0.2.50", "2001:db8::50"))
+    ),
+    "lan-claims": Item(
+        Kind.LAN_CLAIMS, A, Version(0, 9, A), LanClaims((LanClaim(V4, b"holder", 2, True, False, True, False, 7, B), LanClaim(V6, answer=b"answer", unanswered=True, trouble="why")))
+    ),
+    "client-removal": Item(Kind.CLIENT_REMOVAL, b"\x7d" * 16, Version(0, 0, A), ClientRemoval(NET)),
     "service-seen": Item(Kind.SERVICE, b"\x8a" * 16, Version(7, 9, A), Service(NET, "till", 8, (V4,), A, seen=SEEN)),
     "record-seen": Item(Kind.RECORD, b"\x8b" * 16, Version(7, 9, A), DnsRecord("nas.lan", V4, seen=SEEN)),
     "rule-seen": Item(Kind.RULE, b"\x8c" * 16, Version(7, 9, A), Rule(NET, "*", "db", seen=SEEN)),
@@ -216,6 +230,10 @@ ITEMS: dict[str, Item] = {
         Kind.MEMBER, NET, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
         MemberFacts("host6", bytes((192, 0, 2, 6)), 7947, SESSION, "0.2.0", features=("health", "services")),
     ),
+    "member-hidden": Item(
+        Kind.MEMBER, b"\xe8" * 16, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
+        MemberFacts("host7", bytes((192, 168, 1, 2)), 7947, SESSION, hidden=True, no_relay=True, relays=(A,)),
+    ),
     "endpoint-labels": Item(
         Kind.ENDPOINT, b"\xe7" * 16, Version(1_790_000_000_001, 1, A),
         Endpoint(NET, A, "db", 5, (V4,), MAC, "eth0", labels=("app=db", "tier="), labels_pending=True,
@@ -253,7 +271,10 @@ LOCAL_ITEMS: dict[str, Item] = {
     "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
     "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "replaced": Item(Kind.REPLACED, B, Version(0, 0, A), Replaced(b"a record")),
+    "local-client": Item(Kind.LOCAL_CLIENT, b"\x7c" * 16, Version(0, 1, A), Client(NET, A, "laptop", b"k" * 32, 17950, (V4,), ("role=admin",))),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
+    "route": Item(Kind.ROUTE, B, Version(0, 1, A), Route("relayed", bytes(16), 7947, END, V4)),
+    "route-worked": Item(Kind.ROUTE, END, Version(0, 1, A), Route("relayed", bytes(16), 7947, B, worked=V4)),
     "unchecked": Item(Kind.UNCHECKED, A, Version(0, 1, A), Unchecked((B,))),
     "former-address": Item(
         Kind.FORMER_ADDRESS, B, Version(3, 0, A), FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 3)
@@ -318,6 +339,9 @@ MESSAGES: dict[str, Message] = {
     "rows-ask": RowsAsk(b"\xd0" * 16, 7),
     "rows-told": RowsTold(b"\xd0" * 16, 7),
     "path-ask": PathAsk(b"nonce", b"\xb0" * 16, last=True),
+    "challenge": Challenge(7, V4),
+    "response": Response(7, V4),
+    "response-direct": Response(7, direct=True),
     "path-answer": PathAnswer(b"nonce", arrived=True),
 }
 

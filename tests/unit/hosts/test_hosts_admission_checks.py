@@ -4,7 +4,8 @@ import pytest
 
 from meshd.errors import ConfigError
 from meshd.hosts import admission_checks
-from meshd.model import Address
+from meshd.messages import Done, News, SyncOpen
+from meshd.model import Address, Kind
 from meshd.node.key_exchange import Refusal
 from meshd.node.ringkeys import Reply
 from meshd.wire.key_exchange import Answer
@@ -73,6 +74,17 @@ def test_a_host_that_cannot_read_a_member_says_that_its_key_may_be_outdated(tmp_
     host.world.time += admission_checks.UNANSWERED_S
     host.node.key_exchange.note_unknown_key(Address(source, 7947), host.clock.now())
     assert ("key may be outdated" in said(host)) == outdated
+
+
+def test_the_key_is_no_longer_doubted_once_a_peers_records_arrive_even_before_its_first_datagram(tmp_path):
+    host, other = keyed(tmp_path, 2)
+    host.world.time += admission_checks.UNANSWERED_S
+    host.node.key_exchange.note_unknown_key(Address("192.0.2.2", 7947), host.clock.now())
+    assert "key may be outdated" in said(host)
+    sync = host.node.sync_session(other.me, host.clock.now)
+    for message in (SyncOpen(1, bytes(16)), Done(), News((other.store.get(Kind.MEMBER, other.me),))):
+        list(sync.receive(message))
+    assert said(host) == ""
 
 
 @pytest.mark.parametrize("seed", ["host1:7947", "192.0.2.1:0", "::1"])

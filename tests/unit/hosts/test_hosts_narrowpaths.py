@@ -6,10 +6,13 @@ import pytest
 import trio
 
 from meshd.hosts.narrowpaths import PEERS_PER_ROUND, NarrowPaths
+from meshd.hosts.pathlimits import PathLimits
 from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
 from meshd.plan.served import Served, entry_mac
+from meshd.plan.topology import Topology
 from meshd.state.networks.request import NetworkRequest
+from meshd.state.pathcheck import Limit
 from tests.support.world import World
 
 
@@ -29,7 +32,10 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
         me=0,
         settings=SimpleNamespace(vxlan=SimpleNamespace(port=4789)),
         hosts={0: SimpleNamespace(underlay_mtu=1500, vtep=bytes(4))},
-        node=SimpleNamespace(paths=dict.fromkeys(range(peers), SimpleNamespace(mtu=1400))),
+        node=SimpleNamespace(
+            paths=dict.fromkeys(range(peers), SimpleNamespace(mtu=1400)),
+            routes=SimpleNamespace(topology=Topology()),
+        ),
         reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
         kernel=SimpleNamespace(tunnel_routes=SimpleNamespace(held=None)),
     )
@@ -65,3 +71,34 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
     await paths.look()
     assert written[-1] == {host.hosts[other.me].vtep: 1400}
     assert paths.ruleset.key("limited", entry_mac(other.me)) in paths.ruleset.wanted()
+
+
+async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too():
+    host, narrow, wide = World(3).hosts
+    blue, served = await create_network(host, NetworkRequest("blue")), Served()
+    limits = PathLimits(host, served)
+    rules = limits.ruleset
+    for published in (False, True, False):
+        served.networks[blue.id] = published
+        limits.replace({(narrow.me, blue.id): Limit(1350, encrypted=False, fragments=True)})
+        mss = rules.wanted().get(rules.key("mss4", entry_mac(wide.me)))
+        assert mss == (rules.value("mss4", 1310) if published else None)
+        assert rules.key("limited", entry_mac(wide.me)) not in rules.wanted()
+
+
+async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at_its_public_address():
+    host, server, far = World(3).hosts
+    written, public = [], bytes((203, 0, 113, 7))
+    host.kernel.tunnel_routes = SimpleNamespace(
+        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, *__: written.append(mtus)
+    )
+    host.kernel.second_pass = lambda *_: None
+    blue = await create_network(host, NetworkRequest("blue", options={"encrypted": "yes"}))
+    host.networks_in_use, paths = lambda: {blue.id}, NarrowPaths(host, Served())
+    host.node.routes.topology = Topology(True, seen_at={server.me: public}, via={far.me: server.me})
+    await paths.look()
+    assert {key: limit.room for key, limit in paths._limits.limits.items()} == {(far.me, blue.id): 1290}
+    host.node.paths[server.me] = Path(server.me, 1492, 1500)
+    await paths.look()
+    assert written[-1] == {public: 1492}
+    assert paths._limits.limits[far.me, blue.id].room == 1274

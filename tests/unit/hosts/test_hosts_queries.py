@@ -157,7 +157,9 @@ async def test_more_queries_than_a_daemon_has_streams_are_all_answered_over_tcp(
         addresses[host.me], host.node.address_of = Address(*listener.socket.getsockname()), addresses.get
         host.hooks.add(Hooks(queries=[patient.answered_by(together)]))
         channel, answer = partial(startup._channel, host.node), partial(queries.answer, host.peers)
-        host.peers.streams = streams.Streams(host.gossip, channel, listener, answer)
+        host.peers.streams = streams.Streams(
+            host.gossip, channel, listener, answer, lambda _, to: ("127.0.0.1", to)
+        )
         nursery.start_soon(host.peers.streams.serve)
     async with trio.open_nursery() as asking:
         for _ in range(count):

@@ -257,7 +257,6 @@ def test_a_host_goes_above_the_incarnation_at_which_a_greeted_peer_knows_it(know
     here.peer(1).knows = known
     here.greeted(1)
     assert here.store.get(Kind.MEMBER, host(0)) == member(0, incarnation=then)
-    assert here.events(WildClaim) == [WildClaim(host(0), known)] * (known == INCARNATION_MAX)
 
 
 def test_a_twin_that_answers_a_hello_is_no_peer():

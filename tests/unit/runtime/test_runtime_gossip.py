@@ -25,6 +25,7 @@ class Sends:
 
     def __init__(self):
         self.sealer = SimpleNamespace(tag=b"tag1")
+        self.routes = SimpleNamespace(is_elsewhere=lambda address: False)
         self._left = [(b"x", Address("127.255.255.255", 9))]
 
     def take_datagrams(self):
@@ -211,11 +212,12 @@ async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(f
                 raise OSError(errno.EMSGSIZE, "too large")
 
     with Watched(family, socket.SOCK_DGRAM) as sock:
-        usual, node = sock.options(), Hears(*[(b"probe", Address("127.0.0.1", 9))] * 2)
+        to = Address("127.0.0.1" if family == socket.AF_INET else "::1", 9)
+        usual, node = sock.options(), Hears(*[(b"probe", to)] * 2)
         gossip = Gossip(node, sock, print)
         gossip.underlay(1500)
         assert sent == [(b"probe", options)] * 2
-        node._left = [(b"news", Address("127.0.0.1", 9))] * 2
+        node._left = [(b"news", to)] * 2
         gossip.pump()
     assert (sent[2:], gossip.sent, gossip.send_errors) == ([(b"news", usual)] * 2, 2, 0)
     assert usual != options
@@ -226,7 +228,7 @@ async def test_answers_to_a_new_session_are_let_in_before_its_first_datagram_lea
     monkeypatch.setattr("meshd.runtime.gossip.keep_junk_out", lambda _, tag: done.append(tag))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         gossip = Gossip(Sends(), sock, print)
-        monkeypatch.setattr(gossip, "_send", lambda datagram, _: done.append(datagram))
+        monkeypatch.setattr(gossip, "send", lambda datagram, _: done.append(datagram))
         gossip.pump()
     assert done == [b"tag1", b"x"]
 

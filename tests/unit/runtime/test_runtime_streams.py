@@ -11,11 +11,11 @@ import trio.testing
 from meshd.config import SYNC_TIMEOUT_S
 from meshd.messages import StreamPing
 from meshd.model import Address, DnsRecord, Item, Kind, Version
-from meshd.runtime.streams import STREAM_CONNECT_S, Conversation, Streams
+from meshd.runtime.streams import STREAM_CONNECT_S, Conversation
 from meshd.state.store import Store
 from meshd.wire.errors import WireError
 from meshd.wire.stream import Channel
-from tests.support.streams import RING, A, B
+from tests.support.streams import RING, A, B, streams_at
 
 
 def both_ends():
@@ -81,12 +81,14 @@ class Gossip:
 async def test_who_asks_by_stream_hears_at_which_address_it_is_seen(nursery):
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
-    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
+    answering = streams_at(
+        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+    )
     here = (await trio.open_tcp_listeners(0, host="127.0.0.7"))[0]
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda *said: told.append(said)
-    asking = Streams(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), here, nobody)
+    asking = streams_at(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), here, nobody)
     nursery.start_soon(answering.serve)
     await asking.probe(A, address, 5)
     assert told == [(A, 5, 1.0, bytes((127, 0, 0, 7)))], "from the address that this host gives"
@@ -98,11 +100,13 @@ async def test_a_stream_that_has_ended_makes_room_for_the_next(nursery, monkeypa
     monkeypatch.setattr("meshd.runtime.streams.STREAMS_INBOUND", 2)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
-    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
+    answering = streams_at(
+        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+    )
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda _peer, nonce, *_: told.append(nonce)
-    asking = Streams(
+    asking = streams_at(
         gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     nursery.start_soon(answering.serve)
@@ -117,8 +121,10 @@ async def test_a_stream_that_has_ended_makes_room_for_the_next(nursery, monkeypa
 async def test_streams_under_way_are_cut_on_demand_at_both_ends(nursery):
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
-    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
-    asking = Streams(
+    answering = streams_at(
+        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+    )
+    asking = streams_at(
         Gossip(B), lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     nursery.start_soon(answering.serve)
@@ -151,9 +157,11 @@ async def test_items_too_large_for_a_datagram_are_fetched_by_stream(nursery):
     taken = []
     asking.node.take_fetched = lambda item, peer, now: taken.append((item, peer, now))
     asking.now, asking.pump = lambda: 1.0, lambda: None
-    there = Streams(answering, lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
+    there = streams_at(answering, lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
     nursery.start_soon(there.serve)
-    here = Streams(asking, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody)
+    here = streams_at(
+        asking, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
+    )
     await here.fetch(A, address, [wanted.key])
     assert taken == [(wanted, A, 1.0)]
     nursery.cancel_scope.cancel()
@@ -164,8 +172,8 @@ async def test_after_a_host_has_moved_it_answers_at_its_new_address(nursery):
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda _peer, nonce, *_: told.append(nonce)
-    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), before, nobody)
-    asking = Streams(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), after, nobody)
+    answering = streams_at(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), before, nobody)
+    asking = streams_at(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), after, nobody)
     places = [Address(*each.socket.getsockname()) for each in (before, after)]
     nursery.start_soon(answering.serve)
     await asking.probe(A, places[0], 1)
@@ -179,8 +187,8 @@ async def test_after_a_host_has_moved_it_answers_at_its_new_address(nursery):
 
 async def test_failed_connections_are_counted_until_one_succeeds(nursery):
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    answering = Streams(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listener, nobody)
-    asking = Streams(
+    answering = streams_at(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listener, nobody)
+    asking = streams_at(
         Gossip(B), lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listener, nobody
     )
     nursery.start_soon(answering.serve)

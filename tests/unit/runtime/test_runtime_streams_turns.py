@@ -41,7 +41,7 @@ class Host(nullcontext):
         self.peer_says, self.peer_heard = [], []
         self._connect, accepted = trio.open_memory_channel(10)
         self.accept = accepted.receive
-        self.streams = Streams(self, self._channel, self, self._answer)
+        self.streams = Streams(self, self._channel, self, self._answer, lambda _, address: (AT[0], address))
 
     def _channel(self, peer):
         return (

@@ -58,7 +58,7 @@ class End:
         gossip = SimpleNamespace(
             node=self.node, now=trio.current_time, pump=lambda: self.pumped.append(self.received)
         )
-        self.streams = Streams(gossip, channel, listener, None)
+        self.streams = Streams(gossip, channel, listener, None, lambda _, address: ("127.0.0.1", address))
 
     @property
     def received(self):
@@ -118,3 +118,12 @@ async def test_the_loop_has_its_turn_every_few_items_of_a_page(ends, nursery):
     assert turns >= ITEMS / ITEMS_AT_ONCE
     assert one.store.digest == two.store.digest
     nursery.cancel_scope.cancel()
+
+
+async def test_a_host_reads_a_peers_members_and_its_own_address_without_exchanging_records(ends):
+    one, two = ends
+    before = one.store.digest, two.store.digest
+    own = two.store.get(Kind.MEMBER, two.me)
+    assert await one.streams.ask_address(two.me, two.address) == (bytes((127, 0, 0, 1)), own.body)
+    assert await one.streams.read_records(two.me, two.address, [Kind.MEMBER]) == [own]
+    assert (one.store.digest, two.store.digest) == before

@@ -33,7 +33,9 @@ AWAY = b"away" * 4
 
 def status_of(host):
     api = host.api
-    return api_status.status(host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer)
+    return api_status.status(
+        host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer, api.accelerator
+    )
 
 
 class Counting(dict):

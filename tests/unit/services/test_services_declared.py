@@ -2,6 +2,7 @@
 
 import itertools
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from meshd.docker.describe import Describer
 from meshd.docker.engine import ContainerFacts
 from meshd.endpoints import amend
 from meshd.endpoints.detach import detach
+from meshd.kernel.host.lanaddresses import Survey
 from meshd.model import UNKNOWN_NETNS
 from meshd.networks.networks import ensure_default_bridge
 from meshd.policy.apply import document, survey
@@ -125,6 +127,16 @@ async def test_only_long_running_containers_that_declare_a_service_are_its_backe
     assert not site.three.alarms
     await manage.update(site.three.features.services.ctx, "web", ServiceUpdate(affinity=True))
     assert site.backends() == shop
+
+
+async def test_a_labels_lan_address_is_applied_and_removed_with_the_label(site):
+    for host in site.world.hosts:
+        host.kernel.lan_addresses = SimpleNamespace(survey=lambda *_: Survey({}, {}, {}))
+    site.world.down.add(site.two.me)  # the address may be on this host's subnet, so it is accepted
+    web = await site.up(site.one, f"{PUBLIC} lan-address=192.0.2.50")
+    assert site.service().lan_addresses == ("192.0.2.50",)
+    await site.recreate(web, PUBLIC)
+    assert (site.service().lan_addresses, site.alarm()) == ((), "")
 
 
 async def test_trace_does_not_blame_the_alias_of_a_container_that_declares_nothing(site):

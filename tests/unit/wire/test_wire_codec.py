@@ -154,6 +154,12 @@ def test_the_layout_is_the_documented_one():
     assert decode_item(encode_item(dead), local=True) == dead
 
 
+@pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 2**16, 2**32 - 1, 2**32, 2**63 - 1])
+@pytest.mark.parametrize(("shape", "tag"), [(Ping, 1), (Ack, 2)])
+def test_probes_have_the_bytes_that_the_encoder_of_other_messages_would_write(shape, tag, number):
+    assert encode_message(shape(number, A, View(number, 1))) == msgpack.packb([tag, number, A, [number, 1]])
+
+
 def test_as_many_parts_as_an_array_holds_are_joined_and_no_more():
     done = encode_message(Done())
     assert decode_messages(join([done] * ARRAY_MAX)) == [Done()] * ARRAY_MAX

@@ -45,6 +45,23 @@ def test_members_are_a_table_with_what_is_unusual_in_notes(daemon, meshctl):
     ]
 
 
+@pytest.mark.parametrize(
+    "fields, notes",
+    [
+        ({"path": "direct"}, "-"),
+        ({"path": "nat", "behind_nat": True, "public_address": "192.0.2.9"}, "behind-nat at 192.0.2.9"),
+        ({"path": "lan", "behind_nat": True}, "behind-nat,same-lan"),
+        ({"path": "relay", "via": "host3"}, "via host3"),
+        ({"path": "none"}, "no-path"),
+        ({"relays_for": ["a", "b"]}, "relays for a b"),
+        ({"relays_for": [*"abcd"]}, "relays for 4 hosts"),
+    ],
+)
+def test_members_notes_describe_nat_and_relays(daemon, meshctl, fields, notes):
+    daemon.answers["GET /v1/members"] = (200, [{**HOST1, "self": False, **fields}])
+    assert meshctl("members").stdout.splitlines()[1].split(None, 4)[4] == notes
+
+
 def test_members_that_are_gone_are_shown_on_request(daemon, meshctl):
     daemon.answers["GET /v1/members"] = (200, [HOST1, {**HOST2, "state": "left", "gone": True}])
     assert [each["name"] for each in json.loads(meshctl("-o", "json", "members").stdout)] == ["host1"]

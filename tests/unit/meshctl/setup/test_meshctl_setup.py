@@ -25,6 +25,7 @@ FOR_THIS_MACHINE = (
     "warning: other hosts cannot reach 127.0.0.1, so they cannot join through this host or discover it\n"
 )
 CARRIED = Token(("192.0.2.1:7947", "[2001:db8::1]:7000"), KEY, ("fd00:1:2::/48",))
+NOT_REFUSED = {"GET /v1/status": (200, {"join_refusal": None})}
 ME = {"name": "host2", "state": "alive", "self": True}
 OTHER = {"name": "host1", "state": "alive", "self": False}
 CLI = Path(__file__).parents[4] / "cli"
@@ -352,15 +353,15 @@ def test_join_waits_until_another_member_is_alive(daemon, meshctl, tmp_path, mon
         (200, [ME, {**OTHER, "state": "failed"}]),
         (200, [{"name": "host0", "state": "suspect"}, OTHER, ME, {**OTHER, "name": "host3"}]),
     ]
-    daemon.answers["GET /v1/members"] = lambda _: replies[min(len(daemon.requests), len(replies)) - 1]
+    daemon.answers |= {"GET /v1/members": lambda _: replies.pop(0), **NOT_REFUSED}
     result = meshctl("-o", "json", "join", encode(CARRIED), "--config-dir", str(tmp_path / "etc"))
     assert (result.exit_code, json.loads(result.stdout)["members"]) == (0, ["host1", "host3"])
-    assert len(daemon.requests) == len(replies)
+    assert not replies
 
 
 def test_join_gives_up_with_the_seeds_and_keeps_the_files(daemon, meshctl, tmp_path, monkeypatch):
     monkeypatch.setattr(join, "SEEN_WITHIN_S", 0.0)
-    daemon.answers["GET /v1/members"] = (200, [ME])
+    daemon.answers |= {"GET /v1/members": (200, [ME]), **NOT_REFUSED}
     result = meshctl("join", encode(CARRIED), "--config-dir", str(tmp_path / "etc"))
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.startswith("error: no other member was seen within 0 s; the files are written")
@@ -517,6 +518,12 @@ def test_join_reports_a_refused_token_whatever_its_wording(daemon, meshctl):
     assert meshctl("join", encode(INVITED)).stderr == "error: too late\nhint: get another\n"
 
 
+def test_join_behind_nat_reports_the_members_that_are_too_old(daemon, meshctl):
+    status = {"join_refusal": {"cause": "nat", "error": "host1 is too old", "hint": "upgrade"}}
+    daemon.answers |= {"GET /v1/members": (200, [ME]), "GET /v1/status": (200, status)}
+    assert meshctl("join", encode(CARRIED)).stderr == "error: host1 is too old\nhint: upgrade\n"
+
+
 def test_join_does_not_wait_for_a_daemon_that_refuses(daemon, meshctl):
     daemon.answers["GET /v1/members"] = (403, {"error": "not for you"})
     assert meshctl("join", encode(CARRIED)).stderr == "error: not for you\n"
@@ -527,7 +534,7 @@ def test_join_again_waits_while_the_host_knows_too_little(daemon, meshctl, clock
     monkeypatch.setattr(join, "time", clock)
     token = encode(decode(meshctl("init").stdout) if first else CARRIED)
     replies = iter([(200, [ME, OTHER]), reply, (200, [ME, OTHER])])
-    daemon.answers["GET /v1/members"] = lambda _: next(replies, b"")
+    daemon.answers |= {"GET /v1/members": lambda _: next(replies, b""), **NOT_REFUSED}
     for _ in range(2):
         assert meshctl("join", token).stdout.endswith("joined: this host sees host1\n")
 

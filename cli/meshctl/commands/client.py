@@ -1,0 +1,176 @@
+"""``meshctl client``: laptops and phones that join a network with plain WireGuard."""
+
+import os
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from meshctl.commands.attach import label_option
+from meshctl.errors import CommandError, WrongUsage
+from meshctl.group import Group
+from meshctl.listing import LABELS, Column, Listing, Record
+from meshctl.output import Invocation, write
+from meshctl.params import NETWORK, PORT, WORD, Name, Value
+from meshctl.report import created, note, warn
+from meshctl.setup import systemd
+from meshctl.table import first_few, moment
+from meshctl.wgclients import launch, wgquick
+
+CLIENTS = Listing(
+    Column("NAME", "name", cut=True),
+    Column("NETWORK", "network", cut=True),
+    Column("HOST", "host"),
+    Column("ADDRESSES", "ips"),
+    Column("PORT", "port"),
+    Column("STATE", "state"),
+    Column("HANDSHAKE", lambda each: each["handshake"] and moment(each["handshake"])),
+    Column("KEY", "public_key", wide=True),
+    LABELS,
+)
+SYSTEMD_FOLDER = "/run/meshd"  # where meshd-clients.socket listens
+BLACK_ON_WHITE, PLAIN = "\x1b[30;107m", "\x1b[0m"
+
+
+@click.group(cls=Group)
+def client() -> None:
+    """Let laptops and phones join a network with plain WireGuard.
+
+    A client is an ordinary endpoint: it resolves names, calls services and obeys the network's policy. It
+    reaches neither other networks nor the hosts.
+    """
+
+
+@client.command()
+@click.argument("network", type=NETWORK)
+@click.argument("name", type=WORD)
+@click.option(
+    "--public-key",
+    type=Value("key", wgquick.parse_key),
+    help="The client's public key, from `wg pubkey`. The file then lacks the private key.  "
+    "[default: create a key pair]",
+)
+@click.option("--qr", is_flag=True, help="Print the file as a QR code, for the WireGuard app of a phone.")
+@click.option(
+    "--server",
+    type=Value("host[:port]", wgquick.parse_server),
+    help="The name or address at which the client reaches this host.  [default: the host's address]",
+)
+@click.option(
+    "--port", type=PORT, help="The client's UDP port on this host.  [default: the first free one from 17950]"
+)
+@label_option
+@click.pass_obj
+def add(
+    invocation: Invocation,
+    /,
+    public_key: str | None,
+    qr: bool,
+    server: wgquick.Server | None,
+    **wanted: Any,
+) -> None:
+    """Add a client to NETWORK, and print its wg-quick file.
+
+    The client connects to the host on which you run this command. meshd does not keep the private key, so
+    save the output. To print the file again without that key, repeat the command with --public-key.
+    """
+    if qr and public_key:
+        raise WrongUsage("--qr and --public-key are mutually exclusive: the app needs the private key")
+    if qr and invocation.output == "json":
+        raise WrongUsage("--qr and -o json are mutually exclusive")
+    private_key, public_key = (None, public_key) if public_key else wgquick.new_keys()
+    daemon, name = invocation.client.for_all_hosts(), wanted["name"]
+    _start_helper(invocation)
+    body = {key: value for key, value in wanted.items() if value is not None}
+    response = daemon.post("clients", body={**body, "public_key": public_key})
+    settings = created(response, f"client {name} already exists")
+    try:
+        text = wgquick.render(settings, private_key, server)
+        if qr:
+            write(_qr_code(text))
+        else:
+            invocation.emit({**settings, "config": text}, text.splitlines)
+    except BaseException:
+        if response[0] == 201:  # without its file, the new client is useless
+            with suppress(CommandError):
+                daemon.delete("clients", name, network=wanted["network"])
+        raise
+    note(f"{name} connects to {wgquick.endpoint(settings, server)} over UDP; firewalls must let that through")
+    if settings["behind_nat"] and server is None:
+        warn(
+            "this host is behind NAT, so the file works only on its LAN; from elsewhere, forward the port on "
+            "the router and use --server, or add the client on a host with a public address"
+        )
+    if settings["internal"]:
+        warn(
+            "the network is internal, so its name server resolves only the cluster's names; to keep "
+            "resolving other names while connected, delete the file's DNS line"
+        )
+
+
+def _start_helper(invocation: Invocation) -> None:
+    """Start the helper, unless systemd is in charge of it or the daemon will refuse this user."""
+    folder = str(launch.socket_path(invocation.socket).parent)
+    if os.geteuid() == 0 and not (systemd.is_init_system() and folder == SYSTEMD_FOLDER):
+        invocation.client.get("status")  # fails with the usual advice if the daemon is down
+        launch.start(invocation.socket)
+
+
+def _qr_code(text: str) -> str:
+    """Draw a QR code for a terminal. It has its own colours, because not all apps read an inverted code."""
+    import segno
+
+    rows = [[*row] for row in segno.make_qr(text, error="l").matrix_iter(border=4)]
+    rows.append([0] * len(rows[0]))  # a character shows two rows, and their number is odd
+    lines = (
+        "".join(" ▄▀█"[2 * upper + lower] for upper, lower in zip(*pair, strict=True))
+        for pair in zip(rows[::2], rows[1::2], strict=True)
+    )
+    return "".join(f"{BLACK_ON_WHITE}{line}{PLAIN}\n" for line in lines)
+
+
+@client.command("ls")
+@CLIENTS.command
+def list_clients(invocation: Invocation) -> list[Record]:
+    """List the clients of all hosts."""
+    found = invocation.client.for_all_hosts().records("clients")
+    warn(*(f"client {each['name']}: {each['problem']}" for each in found if each["problem"]))
+    return found
+
+
+@client.command()
+@click.argument("network", type=NETWORK)
+@click.argument("name", type=Name("clients"))
+@click.pass_obj
+def rm(invocation: Invocation, network: str, name: str) -> None:
+    """Remove a client, and cut it off at once.
+
+    Run this on any host. It succeeds only if the client's host confirms the removal, and so fails for an
+    unknown NAME.
+    """
+    result = invocation.client.for_all_hosts().delete("clients", name, network=network)
+    if hosts := result["unanswered"]:
+        warn(
+            f"{name} is removed, but {first_few(hosts)} could not be asked; if you have also added a client "
+            "of that name there, repeat the command later"
+        )
+    invocation.emit(result, list)
+
+
+@client.command()
+@click.option(
+    "--background", is_flag=True, help="Return once the helper runs. It exits when it has no clients."
+)
+@click.option("--on-demand", is_flag=True, hidden=True, help="Exit when there are no clients.")
+@click.pass_obj
+def serve(invocation: Invocation, background: bool, on_demand: bool) -> None:
+    """Run the helper that serves this host's clients.
+
+    systemd starts the helper when it is needed. Without systemd, run this command as root at boot.
+    """
+    if background:
+        launch.start(invocation.socket)
+    else:
+        from meshctl.wgclients import helper  # slow to import
+
+        helper.run(invocation.socket, on_demand=on_demand)

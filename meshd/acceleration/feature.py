@@ -1,0 +1,142 @@
+"""Connects acceleration to the daemon. While the setting is off, the rest of the package is not imported."""
+
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import trio
+
+from meshd.acceleration.rules import Sampling
+from meshd.acceleration.status import MARKER, AccelerationShape
+from meshd.feature import Feature, Metric
+from meshd.hosts.reload import Reloaded
+from meshd.http.exchange import NDJSON, Response
+from meshd.http.route import Call, Content, EmptyShape, Route
+from meshd.monitor.prober import Prober
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+
+if TYPE_CHECKING:
+    from meshd.acceleration.session import Session
+
+
+class Accelerator:
+    """Starts and stops acceleration as the setting changes."""
+
+    def __init__(self, cluster: Cluster, prober: Prober) -> None:
+        self._cluster = cluster
+        self._prober = prober
+        self.rules = Sampling()
+        self._session: Session | None = None
+        self._reloaded = trio.Event()
+        self._captures = 0
+        prober.listeners.append(self._review_soon)
+
+    async def run(self) -> None:
+        """Follow the setting until cancelled."""
+        settings = self._cluster.settings
+        marker = Path(settings.host.run_dir, MARKER)
+        if not settings.acceleration.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
+            from meshd.acceleration import leftovers
+
+            await leftovers.remove(self._cluster.reconciler, self.rules, settings.vxlan.port, marker)
+        while True:
+            await self._until(enabled=True)
+            from meshd.acceleration.session import Session
+
+            async with trio.open_nursery() as nursery:
+                self._session = Session(self._cluster, self.rules, self._objection)
+                nursery.start_soon(self._session.run)
+                await self._until(enabled=False)
+                nursery.cancel_scope.cancel()
+            self._session = None
+
+    async def _until(self, *, enabled: bool) -> None:
+        while self._cluster.settings.acceleration.enabled != enabled:
+            self._reloaded = trio.Event()
+            await self._reloaded.wait()
+
+    def reloaded(self, _: Reloaded) -> None:
+        """Apply the setting, and try again if acceleration has failed."""
+        self._reloaded.set()
+        if self._session is not None:
+            self._session.retry()
+
+    def _objection(self) -> str:
+        if self._captures:
+            return "meshctl capture is running"
+        # The probes take the kernel's path. A firewall that stops them must stop accelerated packets too.
+        return (
+            "a path to another host is broken" if any(not p.encrypted for p in self._prober.broken()) else ""
+        )
+
+    def _review_soon(self) -> None:
+        if self._session is not None:
+            self._cluster.tasks.background(self._session.review_tunnel)
+
+    async def capturing(self) -> AsyncGenerator[bytes, None]:
+        """Keep all packets on the VXLAN devices until the generator is closed. Yields one line."""
+        self._captures += 1
+        try:
+            if self._session is not None:
+                await self._session.review_tunnel()
+            yield b"{}\n"
+            if self._session is not None:
+                await trio.sleep_forever()
+        finally:
+            self._captures -= 1
+            self._review_soon()
+
+    def update_alarm(self) -> None:
+        """Raise or clear the alarm that acceleration is not active."""
+        if self._session is not None:
+            self._session.update_alarm()
+
+    def status(self) -> AccelerationShape:
+        """Describe the state of acceleration."""
+        if self._session is not None:
+            return self._session.status()
+        enabled = self._cluster.settings.acceleration.enabled
+        return AccelerationShape(enabled, problem="starting" if enabled else "")
+
+    def counters(self) -> dict[str, int]:
+        """Return how many packets have taken each path."""
+        return self._session.counters() if self._session else {}
+
+
+async def _capture(accelerator: Accelerator, call: Call) -> Annotated[Response, Content(EmptyShape, NDJSON)]:
+    """Make accelerated packets visible on the VXLAN devices, for as long as this request stays open.
+
+    The response is one line, which is sent once they are visible. It ends there if acceleration is off.
+    """
+    return Response(stream=accelerator.capturing(), content_type=NDJSON)
+
+
+METRICS: tuple[Metric["AccelerationFeature"], ...] = (
+    Metric("acceleration_active", "1 while this host accelerates packets.",
+           lambda feature: feature.accelerator.status().active),
+    Metric("acceleration_endpoints", "Number of this host's endpoints that are accelerated.",
+           lambda feature: feature.accelerator.status().endpoints),
+    Metric("acceleration_packets", "Packets that took each path since acceleration was turned on.",
+           lambda feature: feature.accelerator.counters(), ("path",), counter=True),
+)  # fmt: skip
+
+
+class AccelerationFeature(Feature):
+    """Forwards packets between containers with tc programs, past the bridge and the firewall."""
+
+    routes = (Route("POST", "/v1/acceleration/capture", _capture, "capture"),)
+    metrics = METRICS
+
+    def __init__(self, cluster: Cluster, prober: Prober) -> None:
+        self.accelerator: Accelerator = Accelerator(cluster, prober)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the setting, and report if acceleration is not active."""
+        accelerator = self.accelerator
+        yield Hooks(
+            on_event={Reloaded: accelerator.reloaded},
+            tasks=[accelerator.run],
+            jobs=[Job(accelerator.update_alarm)],
+            rulesets=[accelerator.rules],
+        )

@@ -1,0 +1,91 @@
+"""Reports a host firewall that blocks clients' UDP ports. Opening a port is the operator's decision."""
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.kernel.firewall import foreign
+from meshd.kernel.host import uplinks
+from meshd.model import Client
+from meshd.plan.host import refusals, remedies
+from meshd.plan.host.verdicts import Packet
+from meshd.plan.objects import Chain
+from meshd.runtime.cluster import Cluster
+
+BLOCKED = AlarmKind("client-port-blocked", check="other firewalls")
+
+_FAMILIES = {4: "ip", 6: "ip6"}
+
+
+class PortCheck:
+    """Checks the clients' ports against the other firewalls' input chains."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._inputs: object = None  # what ``_alarm`` was computed from
+        self._alarm: Alarm | None = None
+
+    async def check(self, clients: Sequence[Client]) -> None:
+        """Update the alarm. Raises KernelError."""
+        cluster = self._cluster
+        found = await cluster.reconciler.in_kernel_thread(self._examine, clients) if clients else None
+        cluster.alarms.update(BLOCKED, found)
+
+    def _examine(self, clients: Sequence[Client]) -> Alarm | None:
+        """Runs in the kernel thread."""
+        version = ip_address(self._cluster.bound.host).version
+        devices = [each.device for each in uplinks.read() if ip_address(each.ip).version == version]
+        inputs = (clients, version, devices, self._cluster.kernel.openings.firewalls())
+        if inputs != self._inputs:
+            self._alarm, self._inputs = next(_alarms(*inputs), None), inputs
+        return self._alarm
+
+
+def _alarms(
+    clients: Sequence[Client], version: int, devices: Sequence[str], firewalls: foreign.Firewalls
+) -> Iterator[Alarm]:
+    """Yield an alarm for each chain that refuses a client's packets on all of the host's interfaces."""
+    for table, bases in firewalls.on("input").items() if devices else ():
+        for base in (each for each in bases if each["family"] in ("inet", _FAMILIES[version])):
+            blocked = [
+                client
+                for client in clients
+                if all(
+                    refusals.certain_refusal(table.rules, base, _packet(version, device, client.port))
+                    for device in devices
+                )
+            ]
+            if blocked:
+                firewall, remedy = _opening(foreign.chain_of(base), table.names, [c.port for c in blocked])
+                more = f", and {len(blocked) - 1} more" if blocked[1:] else ""
+                summary = f"{firewall} blocks UDP port {blocked[0].port} of client {blocked[0].name}{more}"
+                yield BLOCKED(summary, "to allow that, run", remedy=remedy)
+
+
+def _packet(version: int, device: str, port: int) -> Packet:
+    return {
+        "meta nfproto": f"ipv{version}",
+        "meta l4proto": "udp",
+        "ip protocol" if version == 4 else "ip6 nexthdr": "udp",
+        "meta iifname": device,
+        "meta iif": device,
+        "ct state": "new",
+        "ct status": "",
+        "udp dport": port,
+        "th dport": port,
+    }
+
+
+def _opening(chain: Chain, neighbours: Sequence[str], ports: Sequence[int]) -> tuple[str, str]:
+    """Return a firewall's name, and the command that opens ports in it. ``neighbours``: its other chains."""
+    if chain.table == remedies.FIREWALLD:
+        add = " ".join(f"--add-port={port}/udp" for port in ports)
+        return remedies.FIREWALLD, f"firewall-cmd --permanent {add} && firewall-cmd {add}"
+    if remedies.is_ufw(neighbours):
+        return "ufw", " && ".join(f"ufw prepend allow {port}/udp" for port in ports)
+    if (chain.table, chain.chain) == ("filter", "INPUT") and chain.family != "inet":
+        commands = (f"{chain.family}tables -I INPUT -p udp --dport {port} -j ACCEPT" for port in ports)
+        return f"chain {chain}", " && ".join(commands)
+    accept = f"insert rule {chain} udp dport {{ {', '.join(map(str, ports))} }} accept"
+    return f"chain {chain}", shell.command("nft", accept)

@@ -1,0 +1,51 @@
+"""Hosts behind NAT, and relays: puts the paths that the gossip core has chosen (node/routes.py) to use."""
+
+from collections.abc import Iterator
+
+from meshd.feature import Feature
+from meshd.hosts.reload import Reloaded
+from meshd.node import TopologyChanged
+from meshd.relays.blockedport import BlockedPort
+from meshd.relays.rules import RelayRules
+from meshd.relays.upkeep import Upkeep
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.swim.events import LinkCut
+
+
+class RelaysFeature(Feature):
+    """Reaches hosts behind NAT and relayed hosts through the tunnel, and relays for other hosts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._upkeep = Upkeep(cluster)
+        self._rules = RelayRules()
+        self._update_rules()
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the topology and the setting [wireguard] relay."""
+        yield Hooks(
+            on_event={
+                TopologyChanged: self._topology_changed,
+                LinkCut: self._upkeep.report_tunnel,
+                Reloaded: self._reloaded,
+            },
+            tasks=[self._upkeep.run],
+            jobs=[Job(self._upkeep.report_tunnel), Job(BlockedPort(self.cluster).check)],
+            rulesets=[self._rules],
+        )
+
+    def _update_rules(self) -> None:
+        cluster = self.cluster
+        self._rules.follow(cluster.me, cluster.node.routes.topology, cluster.settings.vxlan.port)
+
+    def _topology_changed(self, _: TopologyChanged) -> None:
+        self._update_rules()
+        self.cluster.reprogram(None)
+        self._upkeep.changed()
+
+    def _reloaded(self, _: Reloaded) -> None:
+        cluster, offered = self.cluster, self.cluster.settings.wireguard.relay
+        if cluster.members[cluster.me].facts.no_relay == offered:
+            cluster.node.offer_relay(offered, cluster.clock.now())
+            cluster.gossip.pump()

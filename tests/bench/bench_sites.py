@@ -1,0 +1,147 @@
+"""Hosts behind NAT, and relays: how soon traffic resumes, what a relay costs, and whether the cluster stays quiet.
+
+    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [idle]
+
+Without an argument, all four parts run, which takes about twenty minutes. Prints; asserts nothing.
+"""
+
+import argparse
+import json
+import random
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from benchlib import show
+from pairs import MESHD, Pair, compare
+
+from meshctl.lab import wires
+from meshctl.namespaces.process import signals_raised
+from tests.lab.labtools import Attached, released_package
+from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
+
+BEFORE_RELAYS = "ffeedbf2"
+RELAYED_TO_REACH = 0.4
+QUIET_S, IDLE_S = 600, 120
+
+
+def resumed_s(source: Attached, target: Attached) -> float:
+    """Return the seconds until a ping is answered. Only ``source`` sends."""
+    began = time.monotonic()
+    while not answers(source, target):
+        if time.monotonic() - began > 120:
+            return float("inf")
+    return time.monotonic() - began
+
+
+def resume(folder: Path, rounds: int) -> None:
+    """Two servers and two homes. Each fault comes at a random moment between the hosts' periodic checks."""
+    got: dict[str, list[float]] = {}
+
+    def note(what: str, seconds: float) -> None:
+        got.setdefault(what, []).append(seconds)
+
+    with sites(folder, 4, TWO_SERVERS) as site:
+        first, second, one, other = site.hosts
+        on_first, on_second, on_one, on_other = containers = site.containers("blue")
+
+        def settle() -> None:
+            site.all_alive()
+            talk(*containers)
+            time.sleep(random.uniform(5, 15))
+
+        for _ in range(rounds):
+            for what, source in (("a server", on_first), ("another home", on_other)):
+                settle()
+                site.redial(one)
+                note(f"new home address, called from {what}", resumed_s(source, on_one))
+            settle()
+            with site.cut(first, second):
+                note("cut link between the servers", resumed_s(on_first, on_second))
+                settle()
+            began = time.monotonic()
+            reaches(first, second, "direct")
+            note("back on the direct path", time.monotonic() - began)
+            settle()
+            with site.unplugged(site.lab.host(relay_of(one, other))):
+                note("dead relay", resumed_s(on_one, on_other))
+    for what, seconds in got.items():
+        show(what, seconds, "s", "to reach: 30")
+
+
+def throughput(folder: Path, rounds: int) -> None:
+    """One TCP stream between the two homes, beside one between the two servers."""
+    with sites(folder, 4, TWO_SERVERS) as site, ExitStack() as stack:
+        containers = site.containers("blue")
+        talk(*containers)
+        pairs = {}
+        for name, (client, server) in ((MESHD, containers[2:]), ("a direct path", containers[:2])):
+            pairs[name] = Pair(client.ns, server.ns, server.v4)
+            stack.callback(pairs[name].close)
+        print("WireGuard:", site.hosts[0].status()["encryption"])
+        compare(
+            "TCP, relayed", "Gbit/s", pairs, lambda pair: pair.tcp(1), 3 * rounds, to_reach=RELAYED_TO_REACH
+        )
+
+
+def quiet(folder: Path, _: int) -> None:
+    """A server and three hosts in two homes, from the first join until QUIET_S after all pairs have talked."""
+    with sites(folder) as site:
+        containers = site.containers("blue")
+        talk(*containers)
+        time.sleep(QUIET_S)
+        silent = [(a.name, b.name) for a in containers for b in containers if a != b and not answers(a, b)]
+        print(f"after {QUIET_S} s: suspicions and alarms: {complaints(*site.hosts)}; silent pairs: {silent}")
+
+
+def sent_bytes(site: Sites) -> int:
+    """Return the bytes that all hosts have sent, as the LAN's bridge ports count them."""
+    ports = json.loads(wires.ip("-n", site.lab.lan, "-s", "-j", "link", "show", "master", wires.LAN_BRIDGE))
+    return sum(port["stats64"]["rx"]["bytes"] for port in ports)
+
+
+def idle(folder: Path, _: int) -> None:
+    """Two clusters without NAT at the same time, of this version and of the last one without relays."""
+    with ExitStack() as stack:
+        labs = {}
+        for name in ("this version", BEFORE_RELAYS):
+            (folder / name[:4]).mkdir()
+            labs[name] = site = stack.enter_context(sites(folder / name[:4], 4, (), bare=True))
+            old = stack.enter_context(released_package(site.lab, name)) if name == BEFORE_RELAYS else None
+            for host in site.hosts:
+                site.join(host, package=old)
+            talk(*site.containers("blue"))
+        time.sleep(30)
+        before = {name: sent_bytes(site) for name, site in labs.items()}
+        time.sleep(IDLE_S)
+        new, old = (
+            (sent_bytes(site) - before[name]) / IDLE_S / len(site.hosts) for name, site in labs.items()
+        )
+        print(
+            f"idle bytes per host and second: {new:.0f}, and {old:.0f} in {BEFORE_RELAYS}: {new / old:.2f} times"
+        )
+
+
+PARTS: dict[str, Callable[[Path, int], None]] = {
+    part.__name__: part for part in (resume, throughput, quiet, idle)
+}
+
+
+def main() -> None:
+    """Run the chosen parts, each in a lab of its own."""
+    options = argparse.ArgumentParser()
+    options.add_argument("parts", nargs="*", metavar="|".join(PARTS))
+    options.add_argument("--rounds", type=int, default=5)
+    chosen = options.parse_args()
+    if unknown := {*chosen.parts} - PARTS.keys():
+        options.error(f"no such part: {', '.join(sorted(unknown))}")
+    for name in chosen.parts or PARTS:
+        with tempfile.TemporaryDirectory(prefix="meshd-bench-") as folder:
+            PARTS[name](Path(folder), chosen.rounds)
+
+
+if __name__ == "__main__":
+    with signals_raised():
+        main()

@@ -1,0 +1,281 @@
+"""Acceleration between real daemons: the setting, the daemon's life, and the tools."""
+
+import os
+import re
+import signal
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import SETTLE_S, START_S, wait_for
+from meshd.acceleration import rollback
+from tests.lab.labtools import released_package
+from tests.support import advice
+from tests.support.acceleration import (
+    TRIPS,
+    WITHOUT_ACCELERATION,
+    accelerate,
+    filters,
+    is_fast,
+    is_silent,
+    ok,
+    packets,
+    state,
+    talk,
+)
+from tests.support.lab_services import BR_NETFILTER, PROTOCOLS
+from tests.support.sockets import SILENCE_S, Server, ask, connect
+
+pytestmark = pytest.mark.lab
+
+
+def open_all(stack, source, target):
+    """Open a TCP connection and a UDP flow in each family."""
+    return [
+        stack.enter_context(connect(source.ns, ip, 8000, kind)) for ip in target.ips for kind in PROTOCOLS
+    ]
+
+
+def wait_active(host):
+    wait_for("acceleration is active", SETTLE_S, lambda: state(host)["active"])
+
+
+@pytest.mark.guest
+def test_connections_are_accelerated_and_survive_turning_it_off_and_on(hosts, web_and_db, stack):
+    (one, two), (web, db) = hosts, web_and_db
+    connections = open_all(stack, web, db)
+    assert all(is_fast(host, each) for each in connections for host in hosts)
+    assert packets(one)["encapsulated"] > TRIPS
+    assert packets(two)["decapsulated"] > TRIPS
+    assert "dport=8000" not in ok(one, "cat", "/proc/net/nf_conntrack")
+    assert "; acceleration is active" in one.meshctl("status").stdout
+    assert "active for 1 endpoint on this host" in one.meshctl("status", "-v").stdout
+
+    accelerate(one, on=False)
+    assert [filters(one, device) for device in ("eth0", web.port, f"mv{web.devices}")] == ["", "", ""]
+    assert "acceleration" not in ok(one, "nft", "list", "tables")
+    connections += open_all(stack, web, db)
+    assert all(is_fast(two, each) for each in connections)
+
+    accelerate(one)
+    for each in connections:
+        talk(each)
+    assert all(is_fast(one, each) for each in open_all(stack, web, db))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_connections_survive_a_restart(hosts, web_and_db, stack, end):
+    connections = open_all(stack, *web_and_db)
+    assert all(is_fast(hosts[1], each) for each in connections)
+    getattr(hosts[1], end)()
+    for each in connections:
+        talk(each)
+    hosts[1].start()
+    wait_active(hosts[1])
+    for each in connections:
+        talk(each)
+    assert all(is_fast(hosts[1], each) for each in open_all(stack, *web_and_db))
+
+
+@pytest.mark.long
+def test_a_daemon_that_starts_with_the_setting_off_removes_the_leftovers(hosts, web_and_db):
+    one, (web, _) = hosts[0], web_and_db
+    one.kill()
+    assert filters(one, "eth0")
+    one.configure(acceleration={"enabled": False})
+    one.start()
+    wait_for("the filters are gone", SETTLE_S, lambda: not filters(one, "eth0") + filters(one, web.port))
+    assert "acceleration" not in ok(one, "nft", "list", "tables")
+
+
+@pytest.mark.long
+def test_leftover_programs_bypass_no_isolation_after_a_rollback(lab2, hosts, overlay, web_and_db, stack):
+    two, (web, db) = hosts[1], web_and_db
+    connections = open_all(stack, web, db)
+    assert all(is_fast(two, each) for each in connections)
+    two.kill()
+    rollback.main(two.dir / "etc" / "meshd.toml")
+    with released_package(lab2, WITHOUT_ACCELERATION) as package:
+        two.start(package)
+        stack.callback(two.stop)
+        assert all("meshd-acceleration" in filters(two, device) for device in ("eth0", db.port))
+        for each in connections:
+            talk(each)
+        assert hosts[0].json("policy", "isolate", overlay)["warnings"] == []
+        assert all(map(is_silent, connections))
+
+        two.stop()
+        two.configure(acceleration={"enabled": True})
+        two.start()
+    wait_active(two)
+    assert state(two)["excluded"] == {"isolated": 1}
+    assert all(map(is_silent, connections))
+
+
+@pytest.mark.long
+def test_local_endpoints_are_accelerated_without_more_descriptors(hosts, overlay, web_and_db, attach, stack):
+    one, (web, _) = hosts[0], web_and_db
+
+    def descriptors():
+        links = [
+            os.readlink(each) for each in Path(f"/proc/{one.pid}/fdinfo/../fd").glob("*") if each.exists()
+        ]
+        return sum("bpf" in each for each in links)
+
+    before = descriptors()
+    others = [attach(one, overlay) for _ in range(4)]
+    assert 0 < descriptors() == before
+    assert state(one)["endpoints"] == 5
+    stack.enter_context(closing(Server(others[-1].ns, "other")))
+    assert all(is_fast(one, each) for each in open_all(stack, web, others[-1]))
+    assert "CapEff:\t0000000000001000" in Path(f"/proc/{one.pid}/status").read_text()  # only CAP_NET_ADMIN
+
+
+@pytest.mark.long
+def test_a_reattached_endpoint_and_repaired_devices_are_accelerated_again(hosts, overlay, web_and_db, stack):
+    one, (web, db) = hosts[0], web_and_db
+    web = advice.reattach(web, network=overlay)
+    assert all(is_fast(one, each) for each in open_all(stack, web, db))
+    ok(one, "ip", "link", "del", f"mv{web.devices}")
+    ok(one, "tc", "qdisc", "del", "dev", web.port, "clsact")
+    ok(one, "nft", "flush", "ruleset")
+    one.wait_in_sync()
+    wait_for("the filter returns", SETTLE_S, lambda: filters(one, web.port))
+    assert all(is_fast(one, each) for each in open_all(stack, web, db))
+
+
+@pytest.mark.long
+def test_an_ipsec_policy_applies_to_open_connections(hosts, web_and_db, stack):
+    one, two = hosts
+    flow = stack.enter_context(connect(web_and_db[0].ns, web_and_db[1].v4, 8000, "udp"))
+    assert is_fast(one, flow)
+    selector = f"src {one.address} dst {two.address} proto udp dport 4789 dir out".split()
+    ok(one, "ip", "xfrm", "policy", "add", *selector, "action", "block")
+    stack.callback(one.run, "ip", "xfrm", "policy", "flush")
+    wait_for("meshd sees the policy", SETTLE_S, lambda: "IPsec" in state(one)["kernel_tunnel"])
+    assert is_silent(flow)
+    assert "because the host has an IPsec policy" in one.meshctl("status", "-v").stdout
+
+    ok(one, "ip", "xfrm", "policy", "flush")
+    wait_for("the programs encapsulate again", 90, lambda: not state(one)["kernel_tunnel"])
+    before = packets(one)["encapsulated"]
+    talk(flow)
+    assert packets(one)["encapsulated"] > before
+
+
+@pytest.mark.long
+def test_a_forward_rule_stops_handshakes_but_not_open_flows(hosts, web_and_db, stack):
+    """This is what docs/acceleration.md says about the host's firewall."""
+    if not BR_NETFILTER.exists():
+        pytest.skip("needs br_netfilter")
+    two, (web, db) = hosts[1], web_and_db
+    connections = open_all(stack, web, db)
+    assert all(is_fast(two, each) for each in connections)
+    ok(
+        two,
+        "nft",
+        "table inet trial { chain c { type filter hook forward priority -5; th dport 8000 drop; }; }",
+    )
+    stack.callback(two.run, "nft", "delete table inet trial")
+
+    def goes_on(connection):
+        return not all(is_silent(connection) for _ in range(10))  # the rule does drop the samples
+
+    assert all(map(goes_on, connections))
+    assert ask(web.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
+    flow = stack.enter_context(connect(web.ns, db.v4, 8000, "udp"))
+    assert is_silent(flow)
+    assert goes_on(flow)
+
+    traced = hosts[0].meshctl("trace", "web", "db", "--port", "8000")
+    assert traced.returncode == 1
+    assert "table inet trial" in traced.stdout
+    ok(two, "nft", "delete table inet trial")
+    assert all(is_fast(two, each) for each in connections)
+
+
+@pytest.mark.long
+def test_trace_capture_and_top_see_accelerated_packets(hosts, overlay, web_and_db, stack):
+    one, (web, db) = hosts[0], web_and_db
+    flow = stack.enter_context(connect(web.ns, db.v4, 8000, "udp"))
+    assert is_fast(one, flow)
+    for flags in ((), ("--port", "8000"), ("--port", "8000", "--udp")):
+        traced = one.meshctl("trace", "web", "db", *flags)
+        assert traced.returncode == 0, traced.stdout
+
+    def start(*args):
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        process = subprocess.Popen(one.argv("meshctl", *args), env=one.environment(), text=True, **pipes)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    for what in ("web", overlay):
+        capture = start("capture", what, "udp port 8000")
+        assert any("listening on" in line for line in capture.stderr)
+        talk(flow)
+        lines = [capture.stdout.readline() for _ in range(2 * TRIPS)]
+        assert sum(f"> {db.v4}.8000" in line for line in lines) == TRIPS
+        capture.send_signal(signal.SIGINT)
+        capture.wait(30)
+    wait_for("the programs encapsulate again", SETTLE_S, lambda: not state(one)["kernel_tunnel"])
+
+    top = start("top", "--times", "1", "--every", "1s")
+    wait_for("top ends", 60, lambda: is_fast(one, flow) and top.poll() is not None, poll_max_s=0.05)
+    rates = re.search(r"(?m)^web .* (\d+) +(\d+)$", top.stdout.read())
+    assert min(map(int, rates.groups())) >= TRIPS / 2
+
+
+@pytest.mark.long
+@pytest.mark.remedy("acceleration-inactive")
+def test_status_says_why_acceleration_is_not_active(hosts, web_and_db, stack):
+    one, (web, db) = hosts[0], web_and_db
+    wires.set_sysctls(one.ns, {"netfilter/nf_conntrack_tcp_loose": "0"})
+    stack.callback(wires.set_sysctls, one.ns, {"netfilter/nf_conntrack_tcp_loose": "1"})
+    one.json("reload")
+    config, remedy = advice.printed(
+        one, r"not active: \S+tcp_loose is 0.*remove \[acceleration\] from (\S+) and run: (.*)"
+    )
+    assert not any(is_fast(one, each) for each in open_all(stack, web, db))
+    ok(one, "sed", "-i", r"/^\[acceleration\]/,/^enabled/d", config)
+    advice.run(one, remedy)
+    advice.ends(one, "acceleration")
+    assert not state(one)["enabled"]
+
+
+@pytest.mark.long
+def test_a_kernel_without_btf_falls_back_with_one_line(hosts, web_and_db, stack):
+    one, (web, db) = hosts[0], web_and_db
+    accelerate(one, on=False)
+    ok(one, "mount", "-t", "tmpfs", "none", "/sys/kernel/btf")  # only in this host's own /sys
+    stack.callback(one.run, "umount", "/sys/kernel/btf")
+    one.configure(acceleration={"enabled": True})
+    one.json("reload")
+    advice.printed(one, "acceleration is not active: the kernel has no BTF")
+    one.json("reload")
+    assert not any(is_fast(one, each) for each in open_all(stack, web, db))
+    assert one.log.read_text().count("no BTF") == 1
+    assert "meshd_acceleration_active 0" in one.meshctl("metrics").stdout
+
+    ok(one, "umount", "/sys/kernel/btf")
+    one.json("reload")
+    wait_active(one)
+    advice.ends(one, "acceleration")
+
+
+@pytest.mark.long
+def test_a_daemon_that_runs_as_root_needs_no_helper(tmp_path, stack):
+    lab = Lab.up(1, tmp_path / "lab")
+    stack.callback(lab.down)
+    (host,) = lab.hosts
+    host.stop()
+    host.configure(acceleration={"enabled": True})
+    ok(host, "chown", "-R", "root:", "/var/lib/meshd", "/run/meshd", "/etc/meshd")
+    daemon = stack.enter_context(subprocess.Popen(host.argv("meshd"), env=host.environment()))
+    stack.callback(daemon.terminate)
+    wait_for("acceleration is active", START_S, lambda: state(host)["active"])

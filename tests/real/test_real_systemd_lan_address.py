@@ -1,0 +1,61 @@
+"""A service's LAN addresses on hosts booted by systemd: under the unit's restrictions, at a restart, at shutdown
+and at a purge."""
+
+import json
+
+import pytest
+from booted import BootedLan, wait_for
+from bootedmesh import UNIT_S, VERSION, ask, form, wait_alive, wait_ready
+
+from meshctl.lab import wires
+from tests.support.lab_lanaddress import ADDRESSES, PORT, has
+from tests.support.sockets import ask as request
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+
+def holder_among(hosts):
+    def holding():
+        return [host for host in hosts if all(has(host, ip) for ip in ADDRESSES)]
+
+    wait_for("a host to hold both addresses", lambda: len(holding()) == 1, UNIT_S)
+    return holding()[0]
+
+
+def test_the_addresses_stay_at_a_restart_move_before_a_shutdown_and_go_with_a_purge(packages):
+    lan = BootedLan(2)
+    try:
+        form(lan, packages[VERSION])
+        flags = ["--port=80", f"--publish={PORT}:80", *(f"--lan-address={ip}" for ip in ADDRESSES)]
+        lan.hosts[0].run("meshctl", "network", "create", "green", "--ipv6")
+        lan.hosts[0].run("meshctl", "service", "create", "green", "web", *flags)
+        holder = holder_among(lan.hosts)
+        (heir,) = (host for host in lan.hosts if host is not holder)
+
+        holder.sh("systemctl restart meshd")
+        wait_ready(holder)
+        wait_alive(heir, 2)
+        expected = [(holder.name, "held")] * 2
+        wait_for(
+            "the holder to be back",
+            lambda: (
+                [(each["host"], each["state"]) for each in ask(heir, "service", "ls")[0]["lan_holders"]]
+                == expected
+            ),
+            UNIT_S,
+        )
+
+        # The namespace outlives the host. Its kernel would go on answering, so only a hand-over moves them.
+        holder.power_off()
+        assert [(has(holder, ip), has(heir, ip)) for ip in ADDRESSES] == [(False, True)] * 2
+        events = map(json.loads, heir.sh("meshctl -o json events").splitlines())
+        moves = [each["host"] for each in events if each["kind"] == "lan-address-moved"]
+        assert moves == [holder.name] * 2 + [heir.name] * 2
+        for ip in ADDRESSES:  # the service has no backend
+            assert request(wires.lan_namespace(lan.id), ip, PORT) == "ConnectionRefusedError"
+
+        heir.sh("apt-get purge -y meshd")
+        assert not any(has(heir, ip) for ip in ADDRESSES)
+        assert "meshd" not in heir.sh("nft list ruleset")
+    finally:
+        lan.remove()
