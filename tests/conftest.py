@@ -16,12 +16,14 @@ from meshctl.setup import private_paths
 from meshd.runtime.worker import Worker
 from tests.platforms import marker
 
-pytest_plugins = ["tests.shares", "tests.workers"]
+pytest_plugins = ["tests.progress", "tests.retries", "tests.skips", "tests.workers"]
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
 SOAK_SEEDS = 200
 SOAK_EXAMPLES = 2000
+
+collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
 
 ROOT_FOLDERS = {"lab": "lab", "kernel": "kernel", "real": "real"}
 """Folder of tests that need root -> their mark."""
@@ -77,15 +79,17 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
-    if not (REAL or SOAK):  # minutes each, or packages that `make setup` does not install
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
-        items[:] = [item for item in items if not item.get_closest_marker("long")]
     for item in items:
         folder = item.path.relative_to(here).parts[0]
         if folder in ROOT_FOLDERS:
             item.add_marker(ROOT_FOLDERS[folder])
             if os.geteuid() != 0:
                 item.add_marker(pytest.mark.skip(reason="needs root: it makes network namespaces"))
+        if folder == "real":
+            item.add_marker("long")
+    if not (REAL or SOAK):  # minutes each, or packages that `make test` does not install
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -113,18 +117,6 @@ def pytest_timeout_set_timer() -> Generator[None, bool, bool]:
     left, _ = signal.getitimer(signal.ITIMER_REAL)
     signal.setitimer(signal.ITIMER_REAL, left, left)
     return done
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Show the isolation matrix, whatever came of it (lab/isolation.py)."""
-    for reports in list(terminalreporter.stats.values()):
-        for report in reports:
-            for name, lines in getattr(report, "user_properties", ()):
-                if name == "isolation" and report.when == "call":
-                    terminalreporter.section(
-                        "isolation matrix: who reaches whom, on one host and across hosts"
-                    )
-                    terminalreporter.write("\n".join(lines) + "\n")
 
 
 class Opened:

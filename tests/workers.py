@@ -2,6 +2,7 @@
 
 Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Files are handed out
 in the order of collection. The tests of a file share a worker, and so their module-scoped fixtures.
+tests/retries.py chooses the failed files that are then run again.
 """
 
 import multiprocessing
@@ -13,6 +14,8 @@ from multiprocessing.connection import wait
 
 import pytest
 
+from tests.retries import Retries
+
 
 def pytest_addoption(parser):
     parser.addoption("--workers", type=int, default=0, metavar="N", help="run N test files at a time")
@@ -20,18 +23,32 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop(session):
-    by_path = {}
-    for item in session.items:
-        by_path.setdefault(item.path, []).append(item)
-    files = list(by_path.values())
-    count = min(session.config.option.workers, len(files))
-    if count < 2 or session.testsfailed or session.config.option.collectonly:
+    option = session.config.option
+    interactive = option.usepdb or option.capture == "no"
+    if option.workers < 1 or interactive or session.testsfailed or option.collectonly:
         return None  # pytest's own loop takes over
 
+    files = {}
+    for item in session.items:
+        files.setdefault(item.path, []).append(item)
+    retries = Retries(session.config)
+    try:
+        run(session, list(files.values()), retries)
+        for path in retries.files_to_run_again():
+            run(session, [files[path]], retries)
+    finally:
+        retries.finish()
+    if session.shouldfail:
+        raise session.Failed(session.shouldfail)
+    return True
+
+
+def run(session, files, retries):
+    """Run files in new workers, and pass their reports to ``retries``."""
     workers = {}
     try:
-        for _ in range(count):
-            worker = Worker(session, files, list(workers))
+        for _ in range(min(session.config.option.workers, len(files))):
+            worker = Worker(session, files, retries, list(workers))
             workers[worker.connection] = worker
         distribute(session, files, workers)
     finally:
@@ -39,9 +56,6 @@ def pytest_runtestloop(session):
             worker.interrupt()
         for worker in workers.values():
             worker.process.join()
-    if session.shouldfail:
-        raise session.Failed(session.shouldfail)
-    return True
 
 
 def distribute(session, files, workers):
@@ -65,10 +79,10 @@ def distribute(session, files, workers):
 class Worker:
     """The main process's handle on a worker."""
 
-    def __init__(self, session, files, other_connections):
-        self._config, self._files = session.config, files
+    def __init__(self, session, files, retries, other_connections):
+        self._config, self._files, self._retries = session.config, files, retries
         self._pending = deque()  # the assigned tests that have not been reported yet
-        self._last = session.items[0]  # the test that is blamed if the worker fails between tests
+        self._last = files[0][0]  # the test that is blamed if the worker fails between tests
         self.connection, theirs = multiprocessing.Pipe()
         folder = self._config._tmp_path_factory.mktemp("worker")
         arguments = session, files, theirs, folder, [self.connection, *other_connections]
@@ -85,8 +99,8 @@ class Worker:
     def log(self, reports):
         """Log the serialized reports of the worker's next test."""
         self._last = self._pending.popleft()
-        hook = self._config.hook
-        self._log([hook.pytest_report_from_serializable(config=self._config, data=data) for data in reports])
+        load = self._config.hook.pytest_report_from_serializable
+        self._retries.add(self._last, [load(config=self._config, data=data) for data in reports])
 
     def finish(self):
         """Reap the worker, and report a failure unless it exited normally."""
@@ -95,19 +109,14 @@ class Worker:
         if self.process.exitcode or self._pending:
             item = self._last = self._pending[0] if self._pending else self._last
             text = f"the worker exited with status {self.process.exitcode}; the rest of this file was not run"
-            self._log([pytest.TestReport(item.nodeid, item.location, {}, "failed", text, "call")])
+            self._retries.add(
+                item, [pytest.TestReport(item.nodeid, item.location, {}, "failed", text, "call")]
+            )
 
     def interrupt(self):
         """Make the worker tear down its fixtures and exit."""
         if self.process.is_alive():
             os.kill(self.process.pid, signal.SIGINT)
-
-    def _log(self, reports):
-        hook, where = self._config.hook, {"nodeid": reports[0].nodeid, "location": reports[0].location}
-        hook.pytest_runtest_logstart(**where)
-        for report in reports:
-            hook.pytest_runtest_logreport(report=report)
-        hook.pytest_runtest_logfinish(**where)
 
 
 class Recorder:

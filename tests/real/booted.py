@@ -22,6 +22,7 @@ from pathlib import Path
 from meshctl.lab import wires
 from tests.platforms.common import cached, call
 from tests.support import dockers
+from tests.support.crashes import daemons
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = (
@@ -107,6 +108,17 @@ class BootedHost:
         (self.root / "etc" / "machine-id").write_text(f"{secrets.token_hex(16)}\n")
         for unit in UDEV_UNITS:
             self.write(f"/etc/systemd/system/{unit}.d/container.conf", "[Unit]\nConditionPathIsReadWrite=\n")
+        self._last_journal = ""
+        daemons.watch_journal(self.name, self._journal)
+
+    def _journal(self) -> str:
+        """Return what meshd's units have logged in all boots. This also works after ``remove``."""
+        if (folder := self.root / "var/log/journal").exists():
+            command = ["journalctl", f"--directory={folder}", "--unit=meshd*", "--output=cat", "--all"]
+            self._last_journal = subprocess.run(command, capture_output=True, check=False).stdout.decode(
+                errors="replace"
+            )
+        return self._last_journal
 
     def boot(self) -> None:
         """Boot, and wait until systemd has started everything."""
@@ -222,6 +234,7 @@ class BootedHost:
     def remove(self) -> None:
         """Stop and leave nothing behind."""
         self.pull_the_plug()
+        self._journal()
         subprocess.run(["umount", "--lazy", str(self.root)], check=False)
         for tree in Path("/sys/fs/cgroup").glob(f"*/{self.machine}"):
             for folder, _, _ in os.walk(tree, topdown=False):

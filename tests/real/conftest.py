@@ -1,8 +1,7 @@
 """Real runtimes on labs, each with its own state folders in namespaces of its own, and the table of what each client
-did. `make test` runs what is not ``long``; `make test-real` all."""
+did. All of these tests are ``long``."""
 
 import fcntl
-import os
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -14,7 +13,6 @@ from realtools import Image
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 
-ALL = os.environ.get("MESHD_REAL") == "1"
 VERDICTS = {"skipped": "skipped", "passed": "ok", "failed": "FAILED", "error": "FAILED"}
 """How pytest calls an outcome -> what the table says; of several the last one here counts."""
 
@@ -60,7 +58,7 @@ def _tell_conformance(terminalreporter: pytest.TerminalReporter) -> None:
             for key, value in getattr(report, "user_properties", ()):
                 if key == "conforms":
                     found[value[0], value[1]] = verdict
-    if not found or not ALL:
+    if not found or terminalreporter.config.option.markexpr == "ci":  # too few for a table
         return
     clients, operations = (list(dict.fromkeys(key[place] for key in found)) for place in (0, 1))
     widths = [max(len(client), len("skipped")) for client in clients]

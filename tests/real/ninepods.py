@@ -9,6 +9,7 @@ from realtools import NAME as IMAGE
 
 from meshctl.lab import wires
 from tests.support.netpolicies import NAMESPACES, PORTS, Generator, Model, Party, pod_object
+from tests.support.safety import promise
 
 SETTLE_S = 30
 HEAD_START_S = 0.3  # for a change to take effect, which usually saves a second round
@@ -111,7 +112,7 @@ class NinePods:
                 self._written[path] = dict(labels)
 
     def mismatches(self):
-        """Try every connection, and describe those whose outcome was not predicted.
+        """Try every connection, and describe those whose outcome was not predicted, by probe.
 
         A probe ends before TCP would retransmit, so an allowed one that got no answer is sent once more. A
         forbidden one that got through is never excused.
@@ -121,23 +122,32 @@ class NinePods:
         if unanswered := [probe for probe in self.probes if predicted[probe] and outcomes[probe] is not True]:
             self.repeated += len(unanswered)
             outcomes |= self.prober.run(unanswered)
-        return [
-            f"{probe.client} -> {probe.server} {probe.protocol} {probe.port} at {probe.target}: {outcome}"
+        return {
+            probe: f"{probe.client} -> {probe.server} {probe.protocol} {probe.port} at {probe.target}: {outcome}"
             for probe, outcome in outcomes.items()
             if outcome is not predicted[probe]
-        ]
+        }
+
+    def check(self, what):
+        """Try every connection, and fail unless all outcomes are as predicted."""
+        found = self.mismatches()
+        labels = {pod: pod.labels for pod in self.model.pods}
+        details = [*[*found.values()][:40], labels, self.model.namespaces, *self.model.policies]
+        text = "\n".join(map(str, [f"{what}: {len(found)} wrong", *details]))
+        with promise("no connection that a NetworkPolicy forbids gets through"):
+            assert all(self.model.allows(*probe[:5]) for probe in found), text
+        assert not found, text
 
     def settle(self, what, seconds=SETTLE_S):
         """Wait for a round without any mismatch, and return how many rounds that took."""
         time.sleep(HEAD_START_S)
-        deadline = time.monotonic() + seconds
-        for rounds in itertools.count(1):
-            if not (found := self.mismatches()):
+        deadline, rounds = time.monotonic() + seconds, 1
+        while time.monotonic() < deadline:
+            if not self.mismatches():
                 return rounds
-            labels = {pod: pod.labels for pod in self.model.pods}
-            details = [*found[:40], labels, self.model.namespaces, *self.model.policies]
-            assert time.monotonic() < deadline, "\n".join(map(str, [f"{what}: {len(found)} wrong", *details]))
-        raise AssertionError
+            rounds += 1
+        self.check(what)
+        return rounds
 
     def try_generated(self, seeds):
         """Check the policies and labels of each seed. Return a summary."""

@@ -26,6 +26,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 from meshctl.lab.host import Host, wait_for
+from tests.support.crashes import daemons
 
 VERSION = "1.34"
 POD_CIDRS = ("10.244.0.0/20", "fd00:244::/64")
@@ -106,7 +107,7 @@ class Kubernetes:
 
     def __init__(self, lab: Lab, folder: Path, stack: ExitStack) -> None:
         packages = (f"kubernetes-{part}={VERSION}" for part in ("server", "node", "client"))
-        self.bin = conda.install("kubernetes", "etcd", *packages) / "bin"
+        self.bin = conda.install("kubernetes", "etcd=3.4", *packages) / "bin"
         self.lab = lab
         self.control, *self.nodes = lab.hosts
         self.folder = folder
@@ -248,6 +249,8 @@ class Kubernetes:
             (self.folder / f"{host.name}-{name}.log").open("ab") as log,
             subprocess.Popen(argv, stdin=stdin, stdout=log, stderr=log, env=host.environment()) as process,
         ):
+            if name == "watcher":
+                daemons.watch_log(Path(log.name))
             try:
                 yield process
             finally:

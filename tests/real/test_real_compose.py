@@ -80,9 +80,11 @@ def composed(tmp_path: Path) -> Iterator[list[Compose]]:
 @pytest.mark.conforms(
     "compose", "up", "recreate", "restart", "scale", "down", "ipv4_address and ipv6_address"
 )
-@pytest.mark.ci_docker
-def test_services_of_one_file_meet_across_hosts(composed: list[Compose]) -> None:
+@pytest.mark.ci
+def test_services_of_one_file_meet_across_hosts(composed: list[Compose], record_property) -> None:
     here, there = composed
+    docker = here.engine.well("version", "--format", "{{.Server.Version}}")
+    record_property("figure", f"Docker {docker} with Compose {here('version', '--short')}")
     (web,) = here.up("web")
     wait_for("the service is known by its name", SOON_S, lambda: "web" in aliases(there))
     (shop,) = there.up("shop")

@@ -49,7 +49,6 @@ def v4(endpoint: dict[str, Any]) -> str:
 @pytest.mark.conforms("ctr", "run")
 @pytest.mark.conforms("ctr", "end")
 @pytest.mark.long
-@pytest.mark.ci
 def test_ctr_run_reaches_another_host_and_leaves_nothing(
     containerd: Containerd, peer: dict[str, Any]
 ) -> None:
@@ -138,7 +137,6 @@ def test_ctr_kill_detaches(containerd: Containerd, peer: dict[str, Any]) -> None
 @pytest.mark.conforms("CRI", "run")
 @pytest.mark.conforms("CRI", "end")
 @pytest.mark.long
-@pytest.mark.ci
 def test_a_pod_is_run_stopped_and_removed(containerd: Containerd, peer: dict[str, Any]) -> None:
     pod = Pod(containerd, "web-0")
     try:

@@ -78,7 +78,6 @@ def no_ping_is_lost(source: Engine, name: str, address: str) -> Iterator[None]:
 
 
 @pytest.mark.conforms("docker", "run", "stop", "start", "connect", "disconnect", "rm", "beside meshctl run")
-@pytest.mark.ci_docker
 def test_containers_of_three_engines_and_a_process_meet(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -271,7 +270,6 @@ def test_an_address_of_each_family_lasts_through_restarts(
 
 
 @pytest.mark.conforms("docker", "run -p", "run -P range", "network create --internal")
-@pytest.mark.ci_docker
 def test_published_ports_and_networks_without_a_way_out(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -316,7 +314,6 @@ def test_a_container_with_a_public_address_is_asked_at_it(
 
 
 @pytest.mark.conforms("docker", "dockerd kill -9", "dockerd stop, start", "--restart always")
-@pytest.mark.ci_docker
 def test_dockerd_is_killed_and_stopped_and_its_containers_come_back(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -365,7 +362,6 @@ def test_with_live_restore_no_packet_is_lost_while_dockerd_is_away(
 
 
 @pytest.mark.conforms("docker", "meshd kill -9", "run after meshd's restart")
-@pytest.mark.ci_docker
 def test_meshd_is_killed_under_traffic_and_goes_on_where_it_was(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:

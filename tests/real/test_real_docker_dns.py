@@ -20,6 +20,7 @@ from meshctl.namespaces.netns import inside
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
 from tests.support.getaddrinfo import C_SOURCE
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -143,7 +144,7 @@ def all_is_well(world):
     wait_for("all is well", SOON_S, lambda: world.host.meshctl("status").stdout.startswith("all is well"))
 
 
-@pytest.mark.ci_docker
+@pytest.mark.ci
 @pytest.mark.parametrize("servers", [(FIRST,), (STUB,), (FIRST6,), (CLOSED,), ()], ids=str)
 def test_a_containers_first_lookup_finds_a_name_on_another_host(helped, programs, servers):
     use_resolvers(helped, *servers)
@@ -157,7 +158,6 @@ def test_containers_that_start_at_once_all_find_the_name_at_their_first_lookup(h
     assert found == [[helped.db["back"]]] * 24
 
 
-@pytest.mark.ci_docker
 def test_each_container_sees_the_names_of_its_own_networks(helped):
     for network in ("blue", "green", "own"):
         helped.engine.run(f"on-{network}", network)
@@ -178,7 +178,6 @@ def test_each_container_sees_the_names_of_its_own_networks(helped):
     all_is_well(helped)
 
 
-@pytest.mark.ci_docker
 def test_an_internal_network_leaks_no_query(helped):
     engine = helped.engine
     engine.run("worker", "back")
@@ -189,13 +188,13 @@ def test_an_internal_network_leaks_no_query(helped):
         assert ask(helped, "worker", "beside", tcp=tcp) == [engine.ip("beside", "back")]
         assert ask(helped, "worker", "secret.example.org", tcp=tcp) == ["NXDOMAIN"]
         assert ask(helped, "worker", "beside", "TXT", tcp=tcp) in (["NOERROR"], ["NXDOMAIN"])
-    assert helped.site.heard == []
+    with promise("no query leaves an internal network"):
+        assert helped.site.heard == []
     engine.well("network", "connect", "own", "worker")
     becomes(OUTSIDE, ask, helped, "worker", "example.org")
     assert ask(helped, "worker", "db") == helped.db["back"]
 
 
-@pytest.mark.ci_docker
 def test_dockers_own_names_come_first(helped, programs):
     engine = helped.engine
     engine.run("local", "own", "--network-alias", "DB")

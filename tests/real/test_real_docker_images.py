@@ -8,7 +8,7 @@ from realdocker import IMAGE, Engine
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.docker.labelstore import FOLDER
 
-pytestmark = [pytest.mark.long, pytest.mark.ci]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -24,7 +24,6 @@ def engine(tmp_path, request):
         yield made
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("engine", [28], indirect=True)
 def test_create_and_sync_make_a_network_without_ipv4(engine):
     host = engine.host

@@ -16,7 +16,6 @@ def tunnels(engines):
 
 
 @pytest.mark.conforms("docker", "network policy")
-@pytest.mark.ci_docker
 def test_a_container_is_closed_until_its_labels_have_arrived(engines):
     engine, host = engines[0], engines[0].host
     host.json("network", "create", "blue")

@@ -24,18 +24,17 @@ def test_an_engine_has_the_requested_version_and_its_hosts_resolver(lab, tmp_pat
         ):
             found = json.loads(said)
             assert [found[side]["Version"].split(".")[0] for side in ("Client", "Server")] == [
-                str(version)
+                str(dockers.reported(version))
             ] * 2
         assert "nameserver 192.0.2.254" in engine.well("run", "--rm", IMAGE, "cat", "/etc/resolv.conf")
         compose = host.run("docker-compose", "version", "--short").stdout
-        assert compose.startswith("1." if version == 20 else "2.")
+        assert compose.startswith("1.") == (version == 20)
     finally:
         engine.down()
 
 
-@pytest.mark.ci_docker
 def test_lab_up_starts_the_version_in_the_environment(tmp_path):
     version = os.environ.get("MESHD_DOCKER") or dockers.installed()
     with dockers.lab_up(tmp_path / "lab", "--hosts=1", "--docker") as lab:
         said = lab.hosts[0].run("docker", "version", "--format", "{{.Client.Version}} {{.Server.Version}}")
-    assert [each.split(".")[0] for each in said.stdout.split()] == [str(version)] * 2
+    assert [each.split(".")[0] for each in said.stdout.split()] == [str(dockers.reported(int(version)))] * 2

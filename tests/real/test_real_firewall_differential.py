@@ -172,12 +172,7 @@ def sites(count, docker):
         lan.remove()
 
 
-IN_CI = {(26, "no firewall"), (28, "ufw"), (20, "firewalld")}
-CASES = [
-    pytest.param(docker, firewall, marks=[pytest.mark.ci] * ((docker, firewall) in IN_CI))
-    for docker in (20, 26, 28)
-    for firewall in START
-]
+CASES = [(docker, firewall) for docker in (20, 26, 28) for firewall in START]
 OTHERS = ("lan>far", "far>lan", "lan>host", "far>host")
 DOCKERS = (
     "lan>db",

@@ -16,8 +16,9 @@ from realtools import NAME as IMAGE
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.support.netpolicies import NAMESPACES, Party, policy
+from tests.support.safety import promise
 
-pytestmark = [pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
 
 SERVER = r"""
 busybox mkdir /tmp/cgi-bin
@@ -141,6 +142,7 @@ def eventually(ask, *args):
     return answer
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
 def test_pods_and_nodes_reach_every_pod(cluster, pods, ask, family):
     client, web = pods["shop/client"], pods["shop/web"]
@@ -190,8 +192,9 @@ def test_meshds_own_policy_works_through_services(cluster, pods, ask, mode):
         add("isolate", "--ingress", "--egress")
         for family in (0, 1):
             assert ask(client, web.service_ips[family], 80) == (str(web), client.ips[family])
-        assert ask(client, db.service_ips[0], 80) is None
-        assert ask(cluster.lab.lan, addresses(near)[0], NODE_PORT) is None
+        with promise("an isolated pod gets only what a rule allows"):
+            assert ask(client, db.service_ips[0], 80) is None
+            assert ask(cluster.lab.lan, addresses(near)[0], NODE_PORT) is None
         add("allow", "--from", "outside", "--to", "web.shop.pod", "--port", "8080")
         for family in (0, 1):
             assert ask(cluster.lab.lan, addresses(near)[family], NODE_PORT)[0] == str(web)
@@ -224,7 +227,9 @@ def nine(cluster):
         yield NinePods(cluster, stack)
 
 
-def test_generated_policies_are_enforced_with_iptables(cluster, nine):
+@pytest.mark.ci
+def test_generated_policies_are_enforced_with_iptables(cluster, nine, record_property):
+    record_property("figure", f"Kubernetes {cluster.call('GET', '/version')['gitVersion']}")
     with cluster.proxy("iptables", cluster_cidr=True):
         nine.set_policies()
         nine.settle("without policies", SYNC_S)
@@ -284,14 +289,14 @@ class TestWithNftables:
         with cluster.api_server_down():
             wait_for("the outage is reported", SYNC_S, lambda: problem(node))
             assert policy_check(node)["state"] != "ok"
-            assert nine.mismatches() == []
+            nine.check("during the outage")
             cluster.watchers[node.name].kill()
-            assert nine.mismatches() == []
+            nine.check("during the outage")
             node.kill()
-            assert nine.mismatches() == []
+            nine.check("during the outage")
             node.start()
             node.wait_in_sync()
-            assert nine.mismatches() == []
+            nine.check("during the outage")
             assert problem(node)
             assert node.get("kubernetes", "policy")["age_s"] > 0
         nine.set_policies(policy("x", "own", policyTypes=["Egress"]))
@@ -311,9 +316,10 @@ class TestWithNftables:
             nine.model.policies = closed
             cluster.kubectl("delete", "secret", "-n", "kube-system", "meshd")
             cluster.enforce_policies()
-        assert nine.mismatches() == [], "the command returns only once the rules are in force"
+        nine.check("the command returns only once the rules are in force")
 
 
+@pytest.mark.ci
 def test_a_pod_that_connects_at_once_is_already_isolated(cluster, pods, nine):
     """The policy is created just before the pods, whose first act is to call a forbidden and an allowed server."""
     forbidden, allowed = pods["bank/db-0"], pods["shop/web"]
@@ -327,7 +333,10 @@ def test_a_pod_that_connects_at_once_is_already_isolated(cluster, pods, nine):
     for pod in hasty:
         ended = "--for=jsonpath={.status.phase}=Succeeded"
         cluster.kubectl("wait", "-n", "x", f"pod/{pod.name}", ended, f"--timeout={START_S}s")
-        assert cluster.kubectl("logs", "-n", "x", pod.name).split()[-2:] == ["denied", "ready"]
+        to_forbidden, to_allowed = cluster.kubectl("logs", "-n", "x", pod.name).split()[-2:]
+        with promise("a new pod cannot reach a forbidden server"):
+            assert to_forbidden != "ready"
+        assert [to_forbidden, to_allowed] == ["denied", "ready"]
 
 
 def test_the_watchers_token_can_only_read_and_the_daemon_cannot_read_it(cluster, nine):

@@ -10,7 +10,6 @@ from realkubernetes import START_S, running
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S),
-    pytest.mark.lasts(480),
 ]
 
 

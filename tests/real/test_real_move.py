@@ -6,7 +6,7 @@ from booted import BootedHost
 from bootedmesh import VERSION
 from movedshop import moved
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1500), pytest.mark.lasts(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
 
 @pytest.mark.parametrize("docker", [26, 28])

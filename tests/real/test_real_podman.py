@@ -46,7 +46,6 @@ def v4(endpoint: dict[str, Any]) -> str:
 @pytest.mark.conforms("podman", "run")
 @pytest.mark.conforms("podman", "end")
 @pytest.mark.long
-@pytest.mark.ci
 def test_podman_run_reaches_another_host_and_leaves_nothing(podman: Podman, peer: dict[str, Any]) -> None:
     done = podman.run(
         "run", "--rm", "--network", NETWORK, "--name", "web", NAME,

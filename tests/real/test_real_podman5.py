@@ -87,7 +87,6 @@ def on(hosts):
 
 
 @pytest.mark.conforms("podman 5", "run", "end", "names", "address, MAC, alias, port")
-@pytest.mark.ci
 def test_a_container_has_its_names_and_port_also_after_a_restart(lab, hosts, on):
     serve(on, "web", f"--network blue -p 8080:80 --network-alias www --network-alias {'x' * 64}")
     wait_for_port(lab, on.host, 8080, "web")
@@ -100,7 +99,6 @@ def test_a_container_has_its_names_and_port_also_after_a_restart(lab, hosts, on)
     wait_for_page(hosts[1], "peer", "www", "web")
 
 
-@pytest.mark.ci
 def test_a_pod_has_its_name_and_port(lab, hosts, on):
     on("podman pod create --name shop --share-parent=false --network blue -p 8080:80")
     serve(on, "till", "--pod shop")
@@ -108,7 +106,6 @@ def test_a_pod_has_its_name_and_port(lab, hosts, on):
     wait_for_page(hosts[1], "peer", "shop", "till")
 
 
-@pytest.mark.ci
 def test_network_reload_keeps_a_fixed_address_and_the_port(lab, on):
     serve(on, "db", "--network six --ip 10.66.0.9 -p 8080:80")
     on("podman network reload db")

@@ -19,7 +19,6 @@ def helper_pid(host: BootedHost) -> int:
     return int(host.sh(f"systemctl show --value --property=MainPID {HELPER}"))
 
 
-@pytest.mark.lasts(330)
 def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade(
     tmp_path: Path, packages: dict[str, Path]
 ) -> None:

@@ -94,7 +94,9 @@ def attached(host: BootedHost) -> list[tuple[str, str]]:
 def test_containers_of_two_hosts_reach_each_other(lan: BootedLan) -> None:
     first, second = lan.hosts
     assert first.sh("systemctl is-active docker meshd meshd-docker.socket").split() == ["active"] * 3
-    assert first.sh("docker version --format {{.Server.Version}}").startswith(f"{dockers.default()}.")
+    assert first.sh("docker version --format {{.Server.Version}}").startswith(
+        f"{dockers.reported(dockers.default())}."
+    )
     assert reach(first, second)
     for host in lan.hosts:
         assert attached(host) == [("host1", address(first)), ("host2", address(second))]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import dockers
 
-pytestmark = [pytest.mark.long, pytest.mark.ci_docker, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 TEXT = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
 MESHCTL = str(Path(sys.executable).parent / "meshctl")

@@ -2,6 +2,7 @@
 
 Version 20 is Debian 12's 20.10. Versions 26 and 28 come from newer releases, each with its own client, containerd
 and Compose. They use this machine's runc, because theirs need a newer C library.
+Debian testing keeps no old packages, so 28 stands for the version that it has now: 28 or a later one.
 """
 
 import os
@@ -16,6 +17,7 @@ from pathlib import Path
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
 from tests.support import debian
+from tests.support.crashes import daemons
 
 RELEASES = {20: "bookworm", 26: "trixie", 28: "forky"}
 """Docker's major version -> the Debian release that has it."""
@@ -36,7 +38,12 @@ PLUGINS = "usr/libexec/docker/cli-plugins"
 @cache
 def installed() -> int:
     """Return the major version of this machine's docker.io package."""
-    said = subprocess.run(["/usr/sbin/dockerd", "--version"], capture_output=True, text=True, check=True)
+    return major(Path("/usr/sbin/dockerd"))
+
+
+def major(dockerd: Path) -> int:
+    """Return the major version that an engine reports."""
+    said = subprocess.run([dockerd, "--version"], capture_output=True, text=True, check=True)
     return int(said.stdout.split()[2].partition(".")[0])
 
 
@@ -62,6 +69,13 @@ def programs(version: int) -> dict[str, Path]:
         raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
     folders = [root / folder for folder in (PLUGINS, "usr/sbin", "usr/bin")]
     return {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
+
+
+def reported(version: int) -> int:
+    """Return the major version that the engine of ``version`` really has."""
+    found = major(programs(version)["dockerd"])
+    assert found >= version if version == max(RELEASES) else found == version
+    return found
 
 
 def install(host: Host, version: int) -> None:
@@ -100,6 +114,7 @@ def lab_up(directory: Path, *flags: str, version: int | None = None) -> Iterator
         made = Lab.load(directory)
         for host in made.hosts:
             install(host, version)
+            daemons.watch_log(host.log)
         lab("up", *flags)  # on a lab that is already up, this only starts Docker
         yield made
     finally:

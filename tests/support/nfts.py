@@ -13,8 +13,8 @@ PACKAGES = (
     "nftables", "libnftables1", "libnftnl11", "libmnl0", "libjansson4", "libgmp10", "libxtables12", "libedit2",
     "libtinfo6", "libbsd0", "libmd0",
 )  # fmt: skip
-DOWNLOADS = (pytest.mark.long, pytest.mark.ci)
-"""The marks of a test that uses a newer nft, which must be downloaded first."""
+DOWNLOADS = pytest.mark.long
+"""The mark of a test that uses a newer nft, which must be downloaded first."""
 
 _PATH = os.environ.get("PATH", os.defpath)
 

@@ -1,10 +1,8 @@
-"""`pytest --workers` (tests/workers.py) hides no failure, and tears fixtures down when it is interrupted."""
-
-import subprocess
-import sys
-from pathlib import Path
+"""The runner (tests/workers.py) hides no failure, and tears fixtures down when it is interrupted."""
 
 import pytest
+
+from tests.support.runner import run_pytest
 
 pytestmark = pytest.mark.slow
 
@@ -18,18 +16,8 @@ def resource():
 """
 
 
-def run(folder, **files):
-    for name, text in files.items():
-        (folder / f"test_{name}.py").write_text(FIXTURE + text)
-    return subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "tests.workers", "--workers=2", "--basetemp=temporary"],
-        cwd=folder,
-        env={"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=120,
-    )
+def run(folder, *options, **files):
+    return run_pytest(folder, {name: FIXTURE + text for name, text in files.items()}, *options)
 
 
 def test_failures_and_crashes_are_reported_and_the_other_files_still_run(tmp_path):
@@ -58,3 +46,10 @@ def test_an_interrupt_reaches_the_workers_and_waits_for_their_teardown(tmp_path)
     )
     assert done.returncode == pytest.ExitCode.INTERRUPTED
     assert (tmp_path / "released").exists()
+
+
+def test_no_skips_fails_a_skipped_test_and_progress_counts_it(tmp_path):
+    done = run(tmp_path, "--no-skips", "--progress", a="def test_skips(): pytest.skip('needs a program')")
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "needs a program (an error with --no-skips)" in done.stdout
+    assert done.stdout.splitlines()[0].endswith(" s  1 of 1 tests, 1 failed")

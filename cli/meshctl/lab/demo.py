@@ -16,6 +16,7 @@ from typing import Any
 from meshctl.errors import CommandError, Failed
 from meshctl.lab import tcp, wires
 from meshctl.lab.cluster import Lab
+from meshctl.lab.daemon import tail
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping, Pings, ping
@@ -26,6 +27,7 @@ PINGS = 3
 PING_EVERY_MS = 10
 CALLS = 24  # connections made to a service; enough for both backends to receive some
 DROPPED_S = 0.3  # timeout for a connection that the policy is expected to drop
+LOG_LINES = 500  # how much of a log is searched for a traceback
 REPAIR_S = 10.0
 VERDICT_S = 20.0  # timeout for detecting a failure; a dead daemon is normally detected in 2 to 6 s
 BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\033[0m"
@@ -369,8 +371,21 @@ def run_demo(story: Narrator) -> None:
         demo = Demo(story, lab)
         for act in STEPS:
             title = (act.__doc__ or act.__name__).removesuffix(".")
-            with story.step(title[0].lower() + title[1:]):
+            with story.step(title[0].lower() + title[1:]), _showing_tracebacks(story, lab):
                 act(demo)
+
+
+@contextlib.contextmanager
+def _showing_tracebacks(story: Narrator, lab: Lab) -> Iterator[None]:
+    """If the block fails, print the daemons' tracebacks, because their logs are removed with the lab."""
+    try:
+        yield
+    except CommandError:
+        for host in lab.hosts:
+            _, start, rest = tail(host.log, LOG_LINES).partition("Traceback (most recent call last)")
+            if start:
+                story.say(f"   meshd on {host.name} logged:\n{start}{rest}", RED)
+        raise
 
 
 def main() -> int:

@@ -39,7 +39,6 @@ def complaints(host):
     ]
 
 
-@pytest.mark.lasts(620)
 def test_a_healthy_cluster_reports_nothing_for_ten_minutes(lab):
     first, second = lab.hosts
     first.json("network", "create", "blue", "--ipv6")

@@ -12,6 +12,7 @@ from tests.lab import wireguard
 from tests.lab.capture import Capture
 from tests.lab.sites import RESUMES_S, answers, carries, complaints, member, reaches, sites, talk
 from tests.support.advice import ends
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, ask
 
 long = pytest.mark.long
@@ -94,7 +95,8 @@ def test_the_relay_sees_no_payload(site, blue, tmp_path):
     assert PAYLOAD in on_the_server(blue[1], blue[0]), "the capture is inside the server's own encryption"
     relayed = on_the_server(blue[1], blue[3])
     assert len(relayed) > 100_000
-    assert PAYLOAD not in relayed
+    with promise("no clear-text packet is sent"):
+        assert PAYLOAD not in relayed
 
 
 @long
@@ -164,7 +166,6 @@ def test_a_cut_lan_is_relayed_and_then_used_again(site, blue):
 
 
 @long
-@pytest.mark.lasts(200)
 def test_forwarding_goes_on_without_daemons_and_restarts_do_not_interrupt_it(site, blue):
     pairs = [*itertools.combinations(blue, 2)]
     try:
@@ -209,11 +210,11 @@ def test_the_server_never_accepts_vxlan_from_the_private_address_of_a_host_that_
         site.all_alive()
         server.wait_in_sync()
         wait_for("the monitor has caught up", RESUMES_S, lambda: has_logged("after"))
-        assert not re.findall(r"m_members4 .*192\.168\..*", (tmp_path / "changes").read_text())
+        with promise("VXLAN is accepted only from members"):
+            assert not re.findall(r"m_members4 .*192\.168\..*", (tmp_path / "changes").read_text())
 
 
 @long
-@pytest.mark.lasts(150)
 def test_joining_and_a_quiet_minute_raise_no_suspicion_and_no_alarm(tmp_path):
     with sites(tmp_path) as site:
         talk(*site.containers("blue"))
