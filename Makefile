@@ -14,17 +14,16 @@ unexport PYTHONDONTWRITEBYTECODE  # Python's container images set it, and recomp
 PREFIX ?= /opt/meshd
 export PREFIX
 
-LONG_TESTS := MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider --workers=4
+PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
+LONG_TESTS := MESHD_REAL=1 $(PYTEST) --workers=4
 DOCKER_TESTS := tests/real/test_real_{docker*,compose,tutorial,overlap,lost_state,systemd_docker}.py
 REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platforms)
-MAIN_PARTS := $(addprefix test-main-,runtimes docker26 docker28)
 
-# Each commit has the share after its parent's, so any SHARES commits in a row run every long test.
-SHARES := 16
-SHARE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SHARES) + 1)))
+# setup-LIST installs the packages in .ci/needs/LIST.
+SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 
-.PHONY: $(REAL_PARTS) $(MAIN_PARTS) test-main test-share
-.PHONY: help setup demo quick test test-platforms test-real check reference offered bpf format bench soak mutants deb install clean
+.PHONY: $(REAL_PARTS) $(SETUPS)
+.PHONY: help setup demo quick test test-main test-platforms test-real check reference offered bpf format bench soak mutants deb install clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
@@ -32,53 +31,46 @@ help:  ## list the targets
 setup:  ## install missing Debian packages, and create .venv with meshd and meshctl
 	@.ci/setup
 
+$(SETUPS): setup-%:
+	@.ci/setup $*
+
 demo: setup  ## run a three-host cluster on this machine and explain each step
 	@$(BIN)/python -m meshctl.lab.demo
 
-quick: setup  ## run the unit tests, except property tests and tests marked slow
-	@$(BIN)/python -m pytest -q -p no:cacheprovider --workers=2 -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
+quick: setup-test  ## run the unit tests, except property tests and tests marked slow
+	@$(PYTEST) --workers=2 -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
 # Eight workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
 # puts the short unit tests last, so that all workers finish together.
-test: setup  ## run the test suite and print a one-line summary
-	@$(BIN)/python -m pytest -q -p no:cacheprovider --workers=8 $(ARGS)
+test: setup-test  ## run the test suite, without the long tests
+	@$(PYTEST) --workers=8 $(ARGS)
 
-test-platforms: setup  ## run the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
-	@$(BIN)/python -m tests.platforms.suites quick
+test-main: setup-test-main  ## run CI's tests with real counterparts: Docker 28, Kubernetes, the upgrade, Debian 13, Linux 6.1
+	@MESHD_DOCKER=28 $(LONG_TESTS) --no-skips -m ci tests/real tests/kernel/acceleration $(ARGS)
 
-test-main: setup  ## run the main long tests: Docker 26 and 28, Kubernetes, podman 5, firewalls and the upgrade
-	@$(MAKE) --keep-going $(MAIN_PARTS)
-
-test-main-runtimes: setup
-	@$(LONG_TESTS) --no-skips -m ci $(ARGS)
-
-test-main-docker26 test-main-docker28: test-main-docker%: setup
-	@echo "Docker $*:"; MESHD_DOCKER=$* $(LONG_TESTS) --no-skips -m ci_docker tests/real $(ARGS)
-
-test-share: setup  ## run this commit's share of the other long tests, or the one given as SHARE=
-	@echo "share $(SHARE) of $(SHARES); to repeat it: git checkout $$(git rev-parse --short HEAD) && make test-share SHARE=$(SHARE)"
-	@$(LONG_TESTS) -m 'long and not ci and not alone' --share=$(SHARE)/$(SHARES) $(ARGS)
-
-test-real: setup  ## run the following six parts, even if one fails; takes hours
+test-real: setup-test-real  ## run the following six parts, even if one fails; takes hours
 	@$(MAKE) --keep-going $(REAL_PARTS)
 
-test-real-runtimes: setup  ## run tests/real: container runtimes, orchestrators and hosts booted by systemd
+test-real-runtimes: setup-test-real  ## run tests/real: container runtimes, orchestrators and hosts booted by systemd
 	@$(LONG_TESTS) tests/real $(ARGS)
 
-test-real-docker26: setup  ## run all Docker and Compose tests on Docker 26
+test-real-docker26: setup-test-real  ## run all Docker and Compose tests on Docker 26
 	@MESHD_DOCKER=26 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
 
-test-real-docker28: setup  ## run all Docker and Compose tests on Docker 28
+test-real-docker28: setup-test-real  ## run all Docker and Compose tests on Docker 28
 	@MESHD_DOCKER=28 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
 
-test-real-labs: setup  ## run the long lab tests and simulations
+test-real-labs: setup-test-real  ## run the long lab tests and simulations
 	@$(LONG_TESTS) -m 'long and not real and not alone' $(ARGS)
 
-test-real-large: setup  ## run 120 daemons and compare their costs with 12; needs an idle machine and 8 GB
-	@$(LONG_TESTS) --workers=0 -m alone tests/lab $(ARGS)
+test-real-large: setup-test-real  ## run 120 daemons and compare their costs with 12; needs an idle machine and 8 GB
+	@$(LONG_TESTS) --workers=1 -m alone tests/lab $(ARGS)
 
-test-real-platforms: setup  ## run the long tests for Debian 13 and Debian's kernels
+test-real-platforms: setup-test-real  ## run the long tests for Debian 13 and Debian's kernels
 	@$(BIN)/python -m tests.platforms.suites full
+
+test-platforms: setup-test-main  ## run only the kernel tests on Debian 13, and a selection of them on Linux 6.1
+	@$(BIN)/python -m tests.platforms.suites quick
 
 check: setup  ## check formatting, lint, types, import rules and interface compatibility
 	@$(BIN)/ruff format --check --quiet .
@@ -93,24 +85,24 @@ check: setup  ## check formatting, lint, types, import rules and interface compa
 reference: setup  ## regenerate the manual's reference pages from the code
 	@$(BIN)/python -m tests.reference --write
 
-offered: setup  ## record additions to the public interface in the compatibility lists
+offered: setup-test  ## record additions to the public interface in the compatibility lists
 	@$(BIN)/python -m tests.offered --add
 	@MESHD_OFFERED=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/lab/commands/test_lab_contract.py -k 'json or route'
 
-bpf: setup  ## recompile the BPF programs in meshd/acceleration/bpf; needs Debian 12
+bpf: setup-bpf  ## recompile the BPF programs in meshd/acceleration/bpf; needs Debian 12
 	@$(BIN)/python -m tests.bpf_object
 
 format: setup  ## format the code and apply ruff's safe fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-bench: setup  ## run the benchmarks on this machine
+bench: setup-bench  ## run the benchmarks on this machine
 	@shopt -s nullglob; for script in tests/bench/bench_*.py; do echo "== $$script"; $(BIN)/python "$$script"; done
 
-soak: setup  ## run long simulations, property tests with many more examples, and random daemon kills
+soak: setup-test  ## run long simulations, property tests with many more examples, and random daemon kills
 	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py tests/lab/faults/test_lab_soak_commands.py $(ARGS)
 
-mutants: setup  ## inject bugs and list those that no test catches; ARGS: source files or folders
+mutants: setup-test  ## inject bugs and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)
 
 deb:  ## build dist/meshd_VERSION_ARCH.deb, which installs without a network

@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=120.0)
     options = parser.parse_args()
     if shutil.which("serf") is None:
-        sys.exit("serf is not installed: MAKECMDGOALS=bench .ci/setup")
+        sys.exit("serf is not installed: .ci/setup bench")
     with tempfile.TemporaryDirectory(prefix="meshd-bench-") as folder:
         lab = Lab.up(options.hosts, Path(folder) / "lab")
         try:

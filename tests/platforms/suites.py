@@ -1,6 +1,7 @@
 """The platform runs of ``make test-platforms`` and ``make test-real``: ``python -m tests.platforms.suites SUITE``
 
-Jobs run side by side. Each prints one line when it passes, and its whole output when it fails."""
+Jobs run side by side. Each prints one line when it passes, and its whole output when it fails.
+Flaky tests are shown too."""
 
 import os
 import platform
@@ -18,7 +19,14 @@ JOB_LIMITS_S = {"quick": 30 * 60, "full": 4 * 3600}
 """Per suite: ends a job that hangs. This is several times what the slowest job needs on a busy machine."""
 
 DEMO = ("python", "-m", "meshctl.lab.demo")
-PYTEST = ("pytest", "-q", "-p", "no:cacheprovider", "--tb=short")
+PYTEST = (
+    "pytest",
+    "-q",
+    "-p",
+    "no:cacheprovider",
+    "--tb=short",
+    "--workers=1",
+)  # one worker, so that a disturbed file is retried
 WITH_BR_NETFILTER = ("sh", "-c", 'modprobe br_netfilter && exec "$@"', "sh")  # as on a host with Docker
 LONG_PYTEST = ("env", "MESHD_REAL=1", *PYTEST)
 
@@ -35,7 +43,7 @@ KERNEL_DEPENDENT = (
     "tests/kernel/firewall/test_kernel_saved_ruleset.py",
     "tests/kernel/host/test_kernel_lanaddresses.py::test_only_an_advertisement_from_the_lan_itself_silences_the_holder",
 )
-"""The tests that depend most on the kernel's version and configuration, as many as CI has time for."""
+"""The tests that depend most on the kernel's version and configuration."""
 
 POLICY_PROPERTY = (
     "tests/kernel/policy/test_kernel_policy.py::test_real_packets_do_what_the_deciding_function_says"
@@ -58,19 +66,17 @@ class Job(NamedTuple):
 
 
 def quick() -> list[Job]:
-    """Return CI's jobs, the slowest first."""
+    """Return the jobs for a change to meshd/kernel, the slowest first."""
     return [
         Job("kernel-dependent tests", "6.1", (*PYTEST, *KERNEL_DEPENDENT)),
         Job("kernel tests", debian13.NAME, (*PYTEST, "tests/kernel")),
         Job("policy against real packets", "6.1", (*PYTEST, "--seeds=1", POLICY_PROPERTY)),
         Job("acceleration on emulated NICs", "6.1", (*LONG_PYTEST, *ACCELERATION_ON_NICS), nics=ALL_NICS),
-        Job("demo", "6.1", DEMO),
-        Job("demo", debian13.NAME, DEMO),
     ]
 
 
 def full() -> list[Job]:
-    """Return the jobs that take too long for CI."""
+    """Return all jobs. tests/real/test_real_platforms.py runs the demo on Debian 13 and Linux 6.1."""
     labs = (*LONG_PYTEST, "-m", "guest", *_labs_with_guest_marker())
     kernel_tests = (*LONG_PYTEST, "tests/kernel")
     readme = (*LONG_PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
@@ -81,6 +87,7 @@ def full() -> list[Job]:
         Job("kernel tests", "6.1", kernel_tests, nics=ALL_NICS),
         Job("kernel tests with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *kernel_tests), nics=ALL_NICS),
         Job("marked labs", debian13.NAME, labs),
+        Job("kernel tests", debian13.NAME, kernel_tests),
         Job("unit tests", debian13.NAME, (*PYTEST, "tests/unit")),
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
         Job("README example without IPv6", "6.1", readme, boot_args="ipv6.disable=1"),
@@ -126,6 +133,8 @@ class Runner:
             print(f"{output}\n{name}: FAILED after {took}, exit status {process.returncode}", flush=True)
         else:
             print(f"{name}: ok after {took} ({output.splitlines()[-1]})", flush=True)
+            if "\nFLAKY " in output:
+                print(output[output.index("= FLAKY =") :], flush=True)
         return process.returncode == 0
 
     def stop(self) -> None:
