@@ -40,9 +40,16 @@ class Capture:
         return self
 
     def __exit__(self, *_: object) -> None:
-        time.sleep(0.2)  # what was sent last is still on its way through tcpdump's buffer
-        self.process.send_signal(signal.SIGINT)
-        self.process.wait(timeout=60)
+        time.sleep(0.2)  # for packets that are still on their way
+        try:
+            wait_for("tcpdump has written all frames", 25, self._is_idle, poll_max_s=0.05)
+        finally:
+            self.process.send_signal(signal.SIGINT)
+            self.process.wait(timeout=60)
+
+    def _is_idle(self) -> bool:
+        """Return whether tcpdump sleeps or has ended. On SIGINT it discards the frames that it has not read."""
+        return Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[0] in ("S", "Z")
 
     def frames(self) -> list[bytes]:
         """Return the captured frames: pcap with a 24-byte header and 16 bytes before each frame."""

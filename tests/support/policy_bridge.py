@@ -16,6 +16,7 @@ from meshd.plan import names
 from meshd.policy.connections import Connections
 from meshd.policy.deniedsets import DENIED_SETS, parse_denied
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
+from tests.support.safety import promise
 
 HOST, OUTSIDE = 1, 7
 ADDRESSES = {number: ips(number) for number in (HOST, *LOCAL, REMOTE, SERVICE)}
@@ -38,6 +39,13 @@ def waiting(sock, timeout=0.0):
     poll = select.poll()
     poll.register(sock, select.POLLIN)
     return bool(poll.poll(timeout * 1000))
+
+
+def judged(arrived, expected, flow):
+    """Return ``arrived``, but fail if a packet arrived that was expected to be dropped."""
+    with promise("the policy drops what it does not allow"):
+        assert expected or not arrived, f"{flow} got through"
+    return arrived
 
 
 class Flow(NamedTuple):
@@ -73,16 +81,18 @@ class Call:
         limit, data = LIMIT_S if expected else 0, os.urandom(size)
         if self.flow.protocol == "icmp":
             self.client.send(bytes([8 if len(self.flow.source) == 4 else 128]) + bytes(7) + data)
-            return waiting(self.client, limit) and self.client.recv(1 << 16).endswith(data)
+            return judged(
+                waiting(self.client, limit) and self.client.recv(1 << 16).endswith(data), expected, self.flow
+            )
         server = self.site.server(*self.flow[1:])
         if self.flow.protocol == "tcp":
             if self.accepted is None:
-                if not waiting(server, limit):
+                if not judged(waiting(server, limit), expected, self.flow):
                     return False
                 self.accepted = server.accept()[0]
             server = self.accepted
         self.client.send(data)
-        if not waiting(server, limit):
+        if not judged(waiting(server, limit), expected, self.flow):
             return False
         received, caller = server.recvfrom(1 << 16)
         server.sendto(received, caller) if caller else server.send(received)
@@ -98,7 +108,7 @@ class Call:
             data = os.urandom(8)
             sender.send(data) if tcp else sender.sendto(data, receiver.getsockname())
             arrived.append(waiting(receiver, LIMIT_S if expected else 0) and receiver.recv(1 << 16) == data)
-        return tuple(arrived)
+        return tuple(judged(each, expected, self.flow) for each in arrived)
 
     def abandon(self):
         """End a TCP connection without another packet."""

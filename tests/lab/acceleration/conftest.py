@@ -30,5 +30,7 @@ def stack():
 def web_and_db(hosts, overlay, attach, stack):
     """A client on the first host, and on the second a server for port 8000."""
     web, db = attach(hosts[0], overlay, "--name", "web"), attach(hosts[1], overlay, "--name", "db")
+    for host in hosts:
+        host.wait_rows(web.mac, db.mac)
     stack.enter_context(closing(Server(db.ns, "db")))
     return web, db

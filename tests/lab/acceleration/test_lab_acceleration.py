@@ -28,7 +28,8 @@ from tests.support.acceleration import (
     talk,
 )
 from tests.support.lab_services import BR_NETFILTER, PROTOCOLS
-from tests.support.sockets import SILENCE_S, Server, ask, connect
+from tests.support.safety import promise
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, socket_in
 
 pytestmark = pytest.mark.lab
 
@@ -38,6 +39,33 @@ def open_all(stack, source, target):
     return [
         stack.enter_context(connect(source.ns, ip, 8000, kind)) for ip in target.ips for kind in PROTOCOLS
     ]
+
+
+def opened(stack, client, server, port, kind):
+    """Return both ends of a connection that has carried enough packets to be accelerated."""
+    listener = stack.enter_context(socket_in(server.ns, server.v4, kind))
+    listener.settimeout(ANSWER_S)
+    listener.bind((server.v4, port))
+    if kind == "tcp":
+        listener.listen()
+    near = stack.enter_context(connect(client.ns, server.v4, port, kind))
+    near.send(b"?")
+    far = stack.enter_context(listener.accept()[0]) if kind == "tcp" else listener
+    far.settimeout(ANSWER_S)
+    _, peer = far.recvfrom(1)
+    if kind == "udp":
+        far.connect(peer)
+    assert all(arrives(far, near) and arrives(near, far) for _ in range(5))
+    return near, far
+
+
+def arrives(sender, receiver, seconds=ANSWER_S):
+    sender.send(b"?")
+    receiver.settimeout(seconds)
+    try:
+        return receiver.recv(1) == b"?"
+    except TimeoutError:
+        return False
 
 
 def wait_active(host):
@@ -65,6 +93,30 @@ def test_connections_are_accelerated_and_survive_turning_it_off_and_on(hosts, we
     for each in connections:
         talk(each)
     assert all(is_fast(one, each) for each in open_all(stack, web, db))
+
+
+@pytest.mark.guest
+def test_an_isolation_knows_who_opened_the_accelerated_connections(hosts, overlay, web_and_db, stack):
+    (one, two), (web, db) = hosts, web_and_db
+    allowed = [opened(stack, web, db, 5432, kind) for kind in PROTOCOLS]
+    denied = [opened(stack, web, db, 22, kind) for kind in PROTOCOLS]
+    outgoing = [opened(stack, db, web, 443, kind) for kind in PROTOCOLS]
+    assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000)))
+
+    one.json(
+        "policy", "allow", overlay, "--from", "web", "--to", "db", "--port", "5432", "--port", "5432/udp"
+    )
+    assert one.json("policy", "isolate", overlay, "--select", "db")["warnings"] == []
+    # The servers speak first, which would make them the openers of connections that the policy had missed.
+    for near, far in (*allowed, *outgoing):
+        assert arrives(far, near)
+        assert arrives(near, far)
+    for near, far in denied:
+        with promise("the policy drops what it does not allow"):
+            assert not arrives(far, near, SILENCE_S)
+            assert not arrives(near, far, SILENCE_S)
+    assert (state(two)["endpoints"], state(two)["excluded"]) == (0, {"isolated": 1})
+    assert state(one)["endpoints"] == 1
 
 
 @pytest.mark.long
@@ -107,14 +159,16 @@ def test_leftover_programs_bypass_no_isolation_after_a_rollback(lab2, hosts, ove
         for each in connections:
             talk(each)
         assert hosts[0].json("policy", "isolate", overlay)["warnings"] == []
-        assert all(map(is_silent, connections))
+        with promise("the policy drops what it does not allow"):
+            assert all(map(is_silent, connections))
 
         two.stop()
         two.configure(acceleration={"enabled": True})
         two.start()
     wait_active(two)
     assert state(two)["excluded"] == {"isolated": 1}
-    assert all(map(is_silent, connections))
+    with promise("the policy drops what it does not allow"):
+        assert all(map(is_silent, connections))
 
 
 @pytest.mark.long

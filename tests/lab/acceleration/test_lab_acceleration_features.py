@@ -12,62 +12,12 @@ from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.support.acceleration import is_fast, is_silent, ok, state, talk
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes, site_in
-from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
+from tests.support.safety import promise
+from tests.support.sockets import ANSWER_S, Server, ask, connect, exchange, socket_in
 
-pytestmark = pytest.mark.lab
-
-
-def opened(stack, client, server, port, kind):
-    """Return both ends of a connection that has carried enough packets to be accelerated."""
-    listener = stack.enter_context(socket_in(server.ns, server.v4, kind))
-    listener.settimeout(ANSWER_S)
-    listener.bind((server.v4, port))
-    if kind == "tcp":
-        listener.listen()
-    near = stack.enter_context(connect(client.ns, server.v4, port, kind))
-    near.send(b"?")
-    far = stack.enter_context(listener.accept()[0]) if kind == "tcp" else listener
-    far.settimeout(ANSWER_S)
-    _, peer = far.recvfrom(1)
-    if kind == "udp":
-        far.connect(peer)
-    assert all(arrives(far, near) and arrives(near, far) for _ in range(5))
-    return near, far
+pytestmark = pytest.mark.long
 
 
-def arrives(sender, receiver, seconds=ANSWER_S):
-    sender.send(b"?")
-    receiver.settimeout(seconds)
-    try:
-        return receiver.recv(1) == b"?"
-    except TimeoutError:
-        return False
-
-
-@pytest.mark.guest
-def test_an_isolation_knows_who_opened_the_accelerated_connections(hosts, overlay, web_and_db, stack):
-    (one, two), (web, db) = hosts, web_and_db
-    allowed = [opened(stack, web, db, 5432, kind) for kind in PROTOCOLS]
-    denied = [opened(stack, web, db, 22, kind) for kind in PROTOCOLS]
-    outgoing = [opened(stack, db, web, 443, kind) for kind in PROTOCOLS]
-    assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000)))
-
-    one.json(
-        "policy", "allow", overlay, "--from", "web", "--to", "db", "--port", "5432", "--port", "5432/udp"
-    )
-    assert one.json("policy", "isolate", overlay, "--select", "db")["warnings"] == []
-    # The servers speak first, which would make them the openers of connections that the policy had missed.
-    for near, far in (*allowed, *outgoing):
-        assert arrives(far, near)
-        assert arrives(near, far)
-    for near, far in denied:
-        assert not arrives(far, near, SILENCE_S)
-        assert not arrives(near, far, SILENCE_S)
-    assert (state(two)["endpoints"], state(two)["excluded"]) == (0, {"isolated": 1})
-    assert state(one)["endpoints"] == 1
-
-
-@pytest.mark.long
 def test_an_endpoint_that_starts_isolated_is_accelerated_only_after_its_isolation(
     hosts, overlay, attach, stack
 ):
@@ -76,15 +26,16 @@ def test_an_endpoint_that_starts_isolated_is_accelerated_only_after_its_isolatio
     web, db = attach(one, overlay), attach(two, overlay, "--name", "db")
     stack.enter_context(closing(Server(db.ns, "db")))
     flow = stack.enter_context(connect(web.ns, db.v4, 8000, "udp"))
-    assert all(is_silent(flow) for _ in range(3))
+    with promise("the policy drops what it does not allow"):
+        assert all(is_silent(flow) for _ in range(3))
     ok(two, "nft", "flush", "ruleset")
-    assert all(is_silent(flow) for _ in range(3))
+    with promise("the policy drops what it does not allow"):
+        assert all(is_silent(flow) for _ in range(3))
     two.wait_in_sync()
     one.json("policy", "rm", one.json("policy", "ls", "--network", overlay)[0]["id"])
     assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000, "udp")))
 
 
-@pytest.mark.long
 def test_an_accelerated_endpoint_can_become_a_backend(lab2, hosts, overlay, attach, stack):
     one, two = hosts
     site = stack.enter_context(site_in(lab2, attach))
@@ -106,7 +57,6 @@ def test_an_accelerated_endpoint_can_become_a_backend(lab2, hosts, overlay, atta
         assert ask(client.ns, one.address, 8080)[0] == backend.name
 
 
-@pytest.mark.long
 def test_one_port_calls_a_neighbour_directly_and_through_its_published_port(
     hosts, overlay, web_and_db, attach, stack
 ):
@@ -122,7 +72,6 @@ def test_one_port_calls_a_neighbour_directly_and_through_its_published_port(
     assert ask(db.ns, one.address, 8081)[0] == "proxy"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("flag", ["--encrypted", "--kubernetes"])
 def test_some_networks_stay_on_the_bridge(hosts, new_network, attach, stack, flag):
     if flag == "--encrypted":
@@ -141,7 +90,6 @@ def test_some_networks_stay_on_the_bridge(hosts, new_network, attach, stack, fla
         host.wait_in_sync()
 
 
-@pytest.mark.long
 def test_a_forged_source_and_another_network_get_nothing_through(
     hosts, new_network, overlay, web_and_db, attach, stack
 ):
@@ -156,10 +104,11 @@ def test_a_forged_source_and_another_network_get_nothing_through(
             sock.bind((source, 9000))
             for _ in range(3):
                 sock.sendto(sender.name.encode(), (db.v4, 9000))
-    assert listener.recv(99) == b"web"
+    first = listener.recv(99)
+    with promise("neither a forged source nor another network reaches an endpoint"):
+        assert first == b"web"
 
 
-@pytest.mark.long
 def test_another_programs_filter_keeps_its_port_on_the_bridge(hosts, web_and_db, stack):
     one, (web, db) = hosts[0], web_and_db
     ok(
@@ -183,7 +132,6 @@ def test_another_programs_filter_keeps_its_port_on_the_bridge(hosts, web_and_db,
     assert not is_fast(one, stack.enter_context(connect(web.ns, db.v4, 8000)))
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not (REFERENCE / "bandwidth").exists(), reason="needs containernetworking-plugins")
 def test_cnis_bandwidth_plugin_can_still_limit_a_container(lab2, hosts, overlay, stack):
     one, plugins = hosts[0], [{"type": "meshd"}, {"type": "bandwidth", "capabilities": {"bandwidth": True}}]
@@ -198,7 +146,6 @@ def test_cnis_bandwidth_plugin_can_still_limit_a_container(lab2, hosts, overlay,
     assert state(one)["excluded"] == {"tc-filter": 1}
 
 
-@pytest.mark.long
 def test_a_narrow_path_returns_its_endpoints_to_the_bridge(lab2, hosts, web_and_db, stack):
     one, (web, db) = hosts[0], web_and_db
 

@@ -20,7 +20,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping, ping
-from tests.lab.labtools import Attach, Attached, NewNetwork, long_except, lose_state
+from tests.lab.labtools import Attach, Attached, NewNetwork, lose_state
 
 SOON_S = 25.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -179,6 +179,7 @@ def test_neither_a_session_nor_the_overlay_notices_that_the_card_moves_to_a_brid
     assert lost == {}
 
 
+@pytest.mark.long
 def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab2: Lab, host: Host) -> None:
     before = carried(host, "eth0")
     with sessions(host, lab2.hosts[1]) as running:
@@ -274,6 +275,7 @@ def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab2: Lab, host: Hos
         host.start()
 
 
+@pytest.mark.long
 def test_a_card_that_joins_while_the_daemon_stops_goes_back_too(lab2: Lab, host: Host) -> None:
     """The request and the signal find the daemon together: it has not looked at the card yet when it begins to stop."""
     before = carried(host, "eth0")
@@ -313,7 +315,8 @@ def reboot(lab: Lab, host: Host, tmp_path: Path) -> None:
         del lab.mounts[other]
 
 
-@pytest.mark.parametrize("confirmed", long_except([False, True], True))
+@pytest.mark.long
+@pytest.mark.parametrize("confirmed", [False, True])
 def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
     lab2: Lab, host: Host, confirmed: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -380,6 +383,7 @@ def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_t
     host.json("network", "rm", "probe")
 
 
+@pytest.mark.long
 def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab2: Lab, host: Host) -> None:
     before, repaired = carried(host, "eth0"), len(told(host, "bridge-port-repaired"))
     host.json("bridge", "port", "add", "br0", "eth0")
@@ -399,6 +403,7 @@ def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab2: Lab, host: Host
     host.wait_in_sync()
 
 
+@pytest.mark.long
 def test_endpoints_on_the_lan_by_way_of_the_bridge(
     lab2: Lab, host: Host, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -448,6 +453,7 @@ BAD = [
 ]
 
 
+@pytest.mark.long
 def test_what_cannot_be_is_one_line_and_leaves_all_as_it_was(lab2: Lab, host: Host) -> None:
     wires.batch(host.ns, [
         "link add down0 type veth peer name down1", "link add taken0 type veth peer name taken1",
@@ -471,6 +477,7 @@ def test_what_cannot_be_is_one_line_and_leaves_all_as_it_was(lab2: Lab, host: Ho
         )
 
 
+@pytest.mark.long
 def test_the_api_takes_what_the_command_sends(lab2: Lab, host: Host) -> None:
     client = Client(str(host.socket))
     (shown,) = client.get("bridges")

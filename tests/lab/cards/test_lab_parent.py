@@ -11,6 +11,8 @@ from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork
 from tests.support.lab_lan import GATEWAY, YARD, links
 
+pytestmark = pytest.mark.long
+
 CARD = "nic0"
 Plug = Callable[[bool], None]
 
@@ -43,7 +45,6 @@ def gone(host: Host, *words: str) -> Callable[[Attached], bool]:
     return lambda one: (e := shown(host, one))["state"] == "stale" and all(word in e["why"] for word in words)
 
 
-@pytest.mark.long
 @pytest.mark.remedy("parent-gone")
 def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_what_they_had(
     lab1: Lab, new_network: NewNetwork, attach: Attach, nic: Plug

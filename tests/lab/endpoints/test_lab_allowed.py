@@ -13,8 +13,9 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import Attach, Attached, NewNetwork
 from tests.support.published import LAN_V4, NOTHING, SERVER, V4, asked, served, server_in
+from tests.support.safety import promise
 
-pytestmark = [pytest.mark.long, pytest.mark.ci]
+pytestmark = pytest.mark.long
 
 BEHIND = "198.51.100"
 ADVERTISE = """
@@ -103,9 +104,10 @@ def test_a_network_s_containers_do_across_hosts_what_it_allows_and_others_do_not
     assert forwards(one, other) == other.v4
     assert is_answered(one, other)
     wait_for("the client hears of the router", 25, lambda: hears_of_a_router(one, other))
-    assert forwards(mute, deaf, seconds=1.0) in NOTHING
-    assert not is_answered(mute, deaf, seconds=1.0)
-    assert not hears_of_a_router(mute, deaf)
+    with promise("an endpoint sends only what it is allowed to"):
+        assert forwards(mute, deaf, seconds=1.0) in NOTHING
+        assert not is_answered(mute, deaf, seconds=1.0)
+        assert not hears_of_a_router(mute, deaf)
     assert there.get("networks", open_)["options"] == {"allow": words}
 
 
@@ -119,9 +121,10 @@ def test_what_one_container_is_allowed_its_neighbours_are_not_and_it_outlasts_a_
     for host in (here, there):
         host.wait_rows(gateway.mac, neighbour.mac, client.mac)
     for _ in range(2):
-        assert forwards(neighbour, client, seconds=1.0) in NOTHING
-        assert not is_answered(neighbour, client, seconds=1.0)
-        assert not hears_of_a_router(neighbour, client)
+        with promise("an endpoint sends only what it is allowed to"):
+            assert forwards(neighbour, client, seconds=1.0) in NOTHING
+            assert not is_answered(neighbour, client, seconds=1.0)
+            assert not hears_of_a_router(neighbour, client)
         assert forwards(gateway, client) == client.v4
         assert is_answered(gateway, client)
         here.kill()

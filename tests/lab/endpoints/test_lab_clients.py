@@ -22,6 +22,7 @@ from tests.lab.sites import reaches, sites
 from tests.support import advice
 from tests.support.acceleration import accelerate, is_fast, is_silent
 from tests.support.laptop import Laptop, laptop_on
+from tests.support.safety import promise
 from tests.support.sockets import Server, ask, connect
 
 long, remedy = pytest.mark.long, pytest.mark.remedy
@@ -114,7 +115,8 @@ def test_a_laptop_is_an_endpoint_until_it_is_removed(
     assert in_userspace != wireguard.in_kernel()
 
     assert two.json("client", "rm", overlay, "laptop") == {"removed": True, "unanswered": []}
-    assert not laptop.pings(web.v4)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web.v4)
     assert one.get("clients") == []
     wait_for("the port is free", SETTLE_S, lambda: f":{listed['port']} " not in one.run("ss", "-lnu").stdout)
 
@@ -137,9 +139,11 @@ def test_a_client_that_changes_its_file_reaches_only_its_network_and_dns(
         for port, name in ((2222, "host"), (8080, "other")):
             (answer,) = tcp.call(web.ns, gateway, port, 1)
             assert answer.startswith(name), "a container does reach it"
-            assert laptop.calls(gateway, port) == ""
+            with promise("a client reaches only its own network"):
+                assert laptop.calls(gateway, port) == ""
     assert ping(web.ns, gateway6).received
-    assert [each for each in (gateway, gateway6, *beyond) if laptop.pings(each)] == []
+    with promise("a client reaches only its own network"):
+        assert [each for each in (gateway, gateway6, *beyond) if laptop.pings(each)] == []
     for server in (gateway, gateway6):
         for transport in ("+notcp", "+tcp"):
             assert laptop.run("dig", "+short", transport, f"@{server}", web.name).stdout.split() == [web.v4]
@@ -147,7 +151,8 @@ def test_a_client_that_changes_its_file_reaches_only_its_network_and_dns(
 
     stolen = str(ip_network(subnets[0])[-2])
     assert laptop.run("ip", "address", "add", stolen, "dev", "mesh").returncode == 0
-    assert laptop.run("ping", "-c1", "-W1", "-I", stolen, web.v4).returncode == 1
+    with promise("an endpoint cannot use another's address"):
+        assert laptop.run("ping", "-c1", "-W1", "-I", stolen, web.v4).returncode == 1
 
 
 @long
@@ -177,10 +182,12 @@ def test_a_client_calls_services_and_obeys_policy(
         wait_for("the service", SETTLE_S, lambda: laptop.calls(service, 5432) == f"db {addresses(config)[0]}")
 
         one.json("policy", "isolate", network, "--select", "*")
-        assert (laptop.calls(web.v4, 80), laptop.calls(service, 5432)) == ("", "")
+        with promise("the policy drops what it does not allow"):
+            assert (laptop.calls(web.v4, 80), laptop.calls(service, 5432)) == ("", "")
         one.json("policy", "allow", network, "--from", "role=admin", "--to", "db", "--port", "80")
         wait_for("the rule", SETTLE_S, lambda: laptop.calls(service, 5432) != "")
-        assert laptop.calls(web.v4, 80) == ""
+        with promise("the policy drops what it does not allow"):
+            assert laptop.calls(web.v4, 80) == ""
 
         file = lab2.dir / "exported.toml"
         file.write_text(one.meshctl("export").stdout)
@@ -216,7 +223,8 @@ def test_no_private_key_is_kept_and_a_public_key_prints_the_file_again(
     assert values(again, "AllowedIPs") == ["10.77.0.0/29", "10.78.0.0/24"]
     laptop.up(re.sub(r"# PrivateKey.*", f"PrivateKey = {private}", again))
     laptop.reaches(late.v4)
-    assert not laptop.pings("10.78.0.1")
+    with promise("a client reaches only its own network"):
+        assert not laptop.pings("10.78.0.1")
 
 
 @long
@@ -234,7 +242,8 @@ def test_apply_adds_a_client_and_prunes_it(own_lab: tuple[Lab, Laptop]) -> None:
     laptop.reaches(web)
     file.write_text(without)
     two.json("apply", "--prune", "-f", str(file))
-    assert not laptop.pings(web)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web)
 
 
 @long
@@ -269,7 +278,8 @@ def test_a_client_is_accelerated_until_it_is_removed(own_lab: tuple[Lab, Laptop]
             connections.append(stack.enter_context(connect(laptop.ns, ip, 8000, "tcp")))
             wait_for("the fast path", SETTLE_S, lambda: is_fast(one, connections[-1]))
         two.json("client", "rm", "blue", "laptop")
-        assert all(map(is_silent, connections))
+        with promise("a removed client has no access"):
+            assert all(map(is_silent, connections))
 
 
 @long
@@ -347,11 +357,13 @@ def test_rm_cuts_a_client_off_while_the_helper_hangs(
     one.run("kill", "-STOP", helper)
     try:
         two.json("client", "rm", overlay, "laptop")
-        assert not laptop.pings(web.v4)
+        with promise("a removed client has no access"):
+            assert not laptop.pings(web.v4)
     finally:
         one.run("kill", "-CONT", helper)
     wait_for("the port is free", 60, lambda: ":17950 " not in one.run("ss", "-lnu").stdout)
-    assert not laptop.pings(web.v4)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web.v4)
 
 
 @long
@@ -394,7 +406,8 @@ def test_a_hosts_clients_leave_the_cluster_with_it(own_lab: tuple[Lab, Laptop], 
         one.json(removal, "host2", *["--fenced"] * (removal == "forget"))
     one.wait_in_sync()
     assert one.get("clients") == []
-    assert not laptop.pings(web)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web)
     if removal == "leave":
         wait_for("the port is free", 60, lambda: ":17950 " not in two.run("ss", "-lnu").stdout)
 
@@ -412,7 +425,8 @@ def test_a_host_that_has_lost_its_state_disconnects_its_clients(own_lab: tuple[L
     # The host either knows the client again, from the copy in /run, or disconnects it.
     wait_for("an outcome", 90, lambda: bool(one.get("clients")) or not laptop.pings(web))
     one.meshctl("client", "rm", "blue", "laptop")
-    assert not laptop.pings(web)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web)
 
 
 @long
@@ -436,7 +450,8 @@ def test_a_restore_revives_no_removed_client_unnoticed(own_lab: tuple[Lab, Lapto
 
     restore()
     wait_for("the removal", 60, lambda: [each["name"] for each in two.get("clients")] == ["phone"])
-    assert not laptop.pings(web)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web)
     advice.run(one, advice.printed(one, r"client phone .*keep it with `(.*)`"))
     advice.ends(one, "from a backup")
 
@@ -444,7 +459,8 @@ def test_a_restore_revives_no_removed_client_unnoticed(own_lab: tuple[Lab, Lapto
     restore()
     advice.run(one, advice.printed(one, r"client laptop has access .* or remove it: (.*)"))
     advice.ends(one, "client laptop")
-    assert not laptop.pings(web)
+    with promise("a removed client has no access"):
+        assert not laptop.pings(web)
 
 
 @long
@@ -471,7 +487,8 @@ def test_an_earlier_version_serves_beside_clients_and_keeps_their_records(
         assert (refused.returncode, "upgrade meshd there" in refused.stderr) == (1, True)
         laptop.reaches(db)
         one.json("detach", "blue", "--endpoint", "laptop")
-        assert not laptop.pings(db)
+        with promise("a removed client has no access"):
+            assert not laptop.pings(db)
 
         one.stop()
         one.start()

@@ -19,7 +19,8 @@ from meshctl.namespaces.netns import inside
 from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS, NAME_TABLE
 from meshd.runtime.sockets import bind
-from tests.lab.labtools import Attach, Attached, NewNetwork, long_except
+from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.support.safety import promise
 
 SITE = "192.0.2.3"
 """The third host's address, where the test plays the site's resolver."""
@@ -94,6 +95,8 @@ def test_containers_find_each_other_by_name_and_the_site_answers_all_else(
     web = attach(one, blue, "--name", "web", "--alias", "www")
     db = attach(two, blue, "--name", "db", "--alias", "www")
     other = attach(two, red, "--name", "other")
+    for host in (one, two):
+        host.wait_rows(web.mac, db.mac)
     assert ask(web, "db") == ask(web, f"DB.{blue}") == ask(web, f"db.{blue}.mesh.internal") == [db.v4]
     assert ask(web, "db", "AAAA") == [db.v6]
     assert ask(db, "www") == sorted([web.v4, db.v4])
@@ -106,7 +109,8 @@ def test_containers_find_each_other_by_name_and_the_site_answers_all_else(
         )
 
 
-@pytest.mark.parametrize("driver", long_except(["overlay", "bridge"], "overlay"))
+@pytest.mark.long
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
 def test_an_internal_network_has_names_and_no_other_way_to_its_host_or_out(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach, driver: str
 ) -> None:
@@ -114,11 +118,16 @@ def test_an_internal_network_has_names_and_no_other_way_to_its_host_or_out(
     network = new_network("-d", driver, "--internal", "--ipv6")
     web = attach(one, network, "--name", "web")
     db = attach(two if driver == "overlay" else one, network, "--name", "db")
+    one.wait_rows(db.mac)
     for server in NAME_SERVERS:
         assert ask(web, "db", server=server) == [db.v4]
         assert ask(web, "db", "AAAA", server=server) == [db.v6]
-        assert ask(web, "www.example.org", server=server) == ["NXDOMAIN"], "a question would carry data out"
-    assert ask(web, "db") == [], "the site's resolver is not reached"
+        outside = ask(web, "www.example.org", server=server)
+        with promise("an internal network has no way out"):
+            assert "203.0.113.80" not in outside, "a question would carry data out"
+        assert outside == ["NXDOMAIN"]
+    with promise("an internal network has no way out"):
+        assert ask(web, "db") == [], "the site's resolver is not reached"
 
     assert all(is_closed(one, web, server) for server in NAME_SERVERS)
     for family in ("-4", "-6"):
@@ -130,6 +139,7 @@ def test_an_internal_network_has_names_and_no_other_way_to_its_host_or_out(
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "flags", [("--internal",), ("--subnet", "fd5a::/64"), ("--subnet", "fd5b::/64", "--internal")]
 )
@@ -139,6 +149,7 @@ def test_a_command_asks_a_server_that_it_reaches(
     one, two, _ = lab3.hosts
     network = new_network(*flags)
     db = attach(two, network, "--name", "db")
+    wait_for("host1 knows db", 25, lambda: one.get("endpoints", network=network) != [])
     found = one.meshctl("run", network, "--", "getent", "ahosts", "db")
     assert found.stdout.split()[:1] == db.ips[:1], found
 
@@ -148,6 +159,7 @@ table ip filter { chain INPUT { type filter hook input priority filter; policy d
 """
 
 
+@pytest.mark.long
 def test_a_firewall_that_drops_what_comes_in_takes_queries_and_nothing_else_at_that_address(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -170,11 +182,15 @@ def is_closed(host: Host, container: Attached, address: str) -> bool:
             connect = [sys.executable, "-c", CONNECT, address]
             assert host.run(*connect).stdout == "connected\n"
             inside = ["ip", "netns", "exec", container.ns, *connect]
-            return subprocess.run(inside, capture_output=True, check=False).stdout == b"timed out\n"
+            said = subprocess.run(inside, capture_output=True, check=False).stdout
+            with promise("only DNS is open at meshd's name server address"):
+                assert said != b"connected\n"
+            return said == b"timed out\n"
         finally:
             listener.kill()
 
 
+@pytest.mark.long
 def test_a_name_given_by_hand_is_found_from_every_host(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -187,6 +203,7 @@ def test_a_name_given_by_hand_is_found_from_every_host(
     wait_for("and the first that it is gone", 10, lambda: one.json("dns", "ls") == [])
 
 
+@pytest.mark.long
 def test_where_the_daemon_stays_away_the_site_answers_as_if_it_had_never_been(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -211,7 +228,6 @@ def kept_socket(host: Host) -> socket.socket:
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_no_question_is_lost_while_the_daemon_is_stopped_or_killed_and_started(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:

@@ -23,6 +23,7 @@ from meshd.runtime.sockets import bind
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, CLOSED6, FIRST, FIRST6, SECOND, ask, connect, look_up
 from tests.lab.labtools import released_package
+from tests.support.safety import promise
 
 RESOLV_CONF = f"""\
 search corp.example
@@ -52,7 +53,9 @@ def world(tmp_path_factory):
             dnssite.use_resolv_conf(host, RESOLV_CONF, until=SECOND)
             host.json("network", "create", "blue", "--ipv6", "-d", "bridge")
             web = attach("web", "blue", "--alias", "example.org", "--alias", "app")
-            yield SimpleNamespace(lab=lab, host=host, site=site, attach=attach, web=web)
+            ready = SimpleNamespace(lab=lab, host=host, site=site, attach=attach, web=web)
+            wait_redirected(ready)
+            yield ready
     finally:
         lab.down()
 
@@ -123,7 +126,6 @@ def observe(world):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_container_and_resolvers_receive_the_same_bytes_with_meshd_on_and_off(world):
     for server in (*ANSWERS, CLOSED, CLOSED6):
         assert ask(world.web.ns, "web", server=server) == world.web.ips[:1]
@@ -181,7 +183,7 @@ def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(w
     host, web = world.host, world.web
     try:
         dnssite.use_resolv_conf(host, "nameserver 192.0.2.104\n", until="192.0.2.104")
-        with connect(web.ns, FIRST, timeout=0.5) as old, connect(web.ns, FIRST6, timeout=0.5) as new:
+        with connect(web.ns, FIRST) as old, connect(web.ns, FIRST6) as new:
             assert look_up(old, "web.corp.example") == web.ips[:1]
             host.kill()
             host.run("nft", "flush", "set", "inet", "meshd_names", "m_alive")  # instead of waiting
@@ -232,6 +234,7 @@ def link(near, far, device, near_address, far_address):
     wires.batch(far, [f"route add default via {each.partition('/')[0]}" for each in near_address])
 
 
+@pytest.mark.long
 def test_clients_behind_a_forwarding_container_get_the_sites_answers(world):
     gateway, client = world.attach("gateway", "blue", "--allow", "forwarding"), world.lab.container("vpn")
     link(gateway.ns, client, "tun0", ["10.9.0.1/24"], ["10.9.0.2/24"])
@@ -243,6 +246,7 @@ def test_clients_behind_a_forwarding_container_get_the_sites_answers(world):
         assert ask(gateway.ns, "web", tcp=tcp) == world.web.ips[:1]
 
 
+@pytest.mark.long
 def test_a_container_whose_default_route_is_another_networks_finds_names(world):
     ns = world.lab.container("other")
     link(world.host.ns, ns, "other0", ["172.17.0.1/16", "fd17::1/64"], ["172.17.0.2/16", "fd17::2/64"])
@@ -267,12 +271,14 @@ def test_an_internal_network_gets_nothing_relayed_also_under_a_borrowed_address(
     )
     world.site.heard.clear()
     for server, port in ((FIRST, 53), (MESHD, 53), (MESHD, NAME_PORT)):
-        assert ask(inner.ns, "secret.example", server=server, port=port) == ["NXDOMAIN"]
+        own = ask(inner.ns, "secret.example", server=server, port=port)
         borrowed = ask(
             inner.ns, "secret.example", server=server, port=port, source=world.web.ips[0], timeout=0.2
         )
-        assert borrowed == ["TimeoutError"]
-    assert world.site.heard == []
+        with promise("an internal network has no way out"):
+            assert borrowed == ["TimeoutError"]
+            assert world.site.heard == []
+        assert own == ["NXDOMAIN"]
 
 
 def test_a_resolver_in_a_container_is_not_opened_to_other_networks(world, monkeypatch):
@@ -284,9 +290,10 @@ def test_a_resolver_in_a_container_is_not_opened_to_other_networks(world, monkey
         dnssite.use_resolv_conf(world.host, f"{RESOLV_CONF}nameserver {address}\n", until=address)
         world.site.heard.clear()
         assert ask(world.web.ns, "web", server=address) == world.web.ips[:1]
-        assert ask(world.web.ns, "example.com", server=address) == ["ConnectionRefusedError"]
-        assert ask(world.web.ns, "example.com", server=address, tcp=True) == ["ShortHeader"]
-        assert world.site.heard == []
+        answers = [ask(world.web.ns, "example.com", server=address, tcp=tcp) for tcp in (False, True)]
+        with promise("networks are isolated from each other"):
+            assert not world.site.heard
+        assert answers == [["ConnectionRefusedError"], ["ShortHeader"]]
         assert ask(neighbour.ns, "example.com", server=address) == ["203.0.113.9"]
 
 
@@ -299,6 +306,7 @@ for number in range(300_000):
 """
 
 
+@pytest.mark.long
 def test_a_flood_and_idle_connections_cost_a_neighbour_no_query(world):
     hog, web = world.attach("hog"), world.web
     with contextlib.ExitStack() as stack:

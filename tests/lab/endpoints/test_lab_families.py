@@ -10,6 +10,9 @@ from meshctl.errors import CommandError
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost, released_package
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 SUBNETS = ("--subnet", "172.16.238.0/24", "--subnet", "fd00:3989::/64")
 
@@ -45,7 +48,8 @@ def test_services_have_the_addresses_that_were_said_on_whichever_host_they_are(
     ]
     all_reach_all(lab3, made)
     taken = [ip for each in made for ip in each.ips]
-    assert len({*taken}) == len(taken)
+    with promise("no address is given twice"):
+        assert len({*taken}) == len(taken)
     for ip in (*made[0].ips, *made[2].ips):
         with pytest.raises(CommandError, match="in use by endpoint"):
             attach(lab3.hosts[2], app, "--ip", ip)
@@ -80,7 +84,6 @@ def released(lab3: Lab) -> Iterator[Path]:
         yield package
 
 
-@pytest.mark.long
 def test_a_host_of_the_released_version_gives_none_of_them_again_and_one_that_goes_back_neither(
     lab3: Lab, released: Path, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -105,7 +108,8 @@ def test_a_host_of_the_released_version_gives_none_of_them_again_and_one_that_go
     two.wait_alive(3)
     made += [attach(host, app) for host in (two, three, two, three, two, three, one)]
     taken = [ip for each in made for ip in each.ips]
-    assert len({*taken}) == len(taken)
+    with promise("no address is given twice"):
+        assert len({*taken}) == len(taken)
     all_reach_all(lab3, made)
     wait_for(
         "all hold the same", SETTLE_S, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1

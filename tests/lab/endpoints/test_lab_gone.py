@@ -11,7 +11,9 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
-from tests.lab.labtools import NewNetwork, long_except
+from tests.lab.labtools import NewNetwork
+
+pytestmark = pytest.mark.long
 
 FIXED = ("--ip", "10.71.0.9", "--mac", "02:00:00:00:00:09")
 KINDS = {
@@ -44,7 +46,7 @@ def service(host: Host, network: str, *flags: str) -> None:
     assert said == b"up\n"
 
 
-@pytest.mark.parametrize("kind", long_except(KINDS, "overlay"))
+@pytest.mark.parametrize("kind", KINDS)
 def test_who_is_killed_while_it_attaches_is_not_in_the_way_of_its_next_start(
     lab1: Lab, new_network: NewNetwork, kind: str
 ) -> None:
@@ -63,7 +65,7 @@ def test_who_is_killed_while_it_attaches_is_not_in_the_way_of_its_next_start(
         assert done.returncode == 0, (step, done.stderr)
 
 
-@pytest.mark.parametrize("kind", long_except(KINDS, "overlay"))
+@pytest.mark.parametrize("kind", KINDS)
 def test_what_a_killed_service_had_is_there_for_its_next_start(
     lab1: Lab, new_network: NewNetwork, kind: str
 ) -> None:

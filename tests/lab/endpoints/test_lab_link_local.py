@@ -2,12 +2,17 @@
 
 import json
 
+import pytest
+
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshctl.lab.ping import Ping
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 CHOSEN = "fe80::aaaa:bbbb:cccc:dddd"
 SHOW = ("-j", "-6", "address", "show", "dev", "eth0", "scope", "link")
@@ -59,7 +64,8 @@ def test_a_chosen_address_belongs_to_its_first_user_on_any_host_until_that_is_de
     choose(apart, CHOSEN)
     assert reaches(apart, besides), "another network has addresses of its own"
     choose(rival, CHOSEN)
-    assert not reaches(rival, peers, seconds=1)
+    with promise("an endpoint cannot use another's address"):
+        assert not reaches(rival, peers, seconds=1)
     assert owner.mac in wires.ip("-n", peer.ns, "neighbour", "show", CHOSEN)
 
     here.json("detach", network, "--netns", owner.path)

@@ -29,6 +29,7 @@ from tests.lab.outsidesite import (
     outside_of,
     reaches,
 )
+from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
 
 pytestmark = pytest.mark.long
@@ -109,14 +110,18 @@ def test_a_lookup_opens_its_addresses_for_that_container_and_port(world, net):
         ("idle", idle, PUBLIC[0], PORT),
     ]
     for name, container, ip, port in flows:
-        assert is_dropped(container.ns, ip, port)
+        with promise("the policy drops what it does not allow"):
+            assert is_dropped(container.ns, ip, port)
         assert not net.allows(name, ip, port)
     assert net.allows("worker", PUBLIC[0])
     with connect(worker.ns, PUBLIC[0], PORT) as connection:
         exchange(connection)
         net.two.json("policy", "rm", rule)
         connection.settimeout(SILENCE_S)
-        with pytest.raises((TimeoutError, ConnectionResetError)):
+        with (
+            promise("the policy drops what it does not allow"),
+            pytest.raises((TimeoutError, ConnectionResetError)),
+        ):
             exchange(connection)
 
 
@@ -132,7 +137,8 @@ def test_a_static_name_and_a_lookup_from_before_the_isolation_count(world, net):
         net.policy("isolate", "--egress")
         exchange(connection)
     assert reaches(worker.ns, PUBLIC[0])
-    assert is_dropped(worker.ns, PUBLIC[1])
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(worker.ns, PUBLIC[1])
     assert first_packet_passes(world.zone, worker.ns, "printer.mesh.internal", "A")
 
 
@@ -141,8 +147,9 @@ def test_trace_and_denied_know_the_lookups(world, net):
     world.zone.update({"yes.test": [PUBLIC[0]], "no.test": [PUBLIC[1]]})
     net.allow("worker", "domain:yes.test", "--port", PORT)
     net.policy("isolate", "--egress")
-    assert is_dropped(worker.ns, PUBLIC[0])
-    assert is_dropped(worker.ns, PUBLIC[1])
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(worker.ns, PUBLIC[0])
+        assert is_dropped(worker.ns, PUBLIC[1])
     name = f"{net.name}-tracer"
     net.run(name)
     net.allow(name, "domain:yes.test", "--port", PORT)
@@ -175,7 +182,8 @@ def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
     with connect(worker.ns, PUBLIC[1], PORT) as idle:
         exchange(idle)
         wait_for("the answer lapses", 120, lambda: in_kernel(PUBLIC[1]))
-        assert is_dropped(worker.ns, PUBLIC[1])
+        with promise("the policy drops what it does not allow"):
+            assert is_dropped(worker.ns, PUBLIC[1])
         wait_for("the unused address is forgotten", 180, lambda: not in_kernel(PUBLIC[2]))
         exchange(idle)
         host.kill()
@@ -185,7 +193,8 @@ def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
                 30,
                 lambda: dnssite.ask(worker.ns, "new.test", timeout=1) == [PUBLIC[3]],
             )
-            assert is_dropped(worker.ns, PUBLIC[3])
+            with promise("the policy drops what it does not allow"):
+                assert is_dropped(worker.ns, PUBLIC[3])
             assert reaches(worker.ns, PUBLIC[0])
             exchange(idle)
         finally:
@@ -193,7 +202,8 @@ def test_open_connections_outlive_the_ttl_and_a_restart(world, net):
         host.wait_in_sync()
         wait_for("the kernel has only what is wanted", 60, lambda: host.meshctl("diff").returncode == 0)
         assert reaches(worker.ns, PUBLIC[0])
-        assert is_dropped(worker.ns, PUBLIC[1])
+        with promise("the policy drops what it does not allow"):
+            assert is_dropped(worker.ns, PUBLIC[1])
         exchange(idle)
         wait_for("meshd answers", 30, lambda: dnssite.ask(worker.ns, "worker", timeout=1) == worker.ips[:1])
         assert first_packet_passes(world.zone, worker.ns, "new.test", "A")
@@ -211,7 +221,8 @@ def test_a_flood_of_lookups_is_bounded_and_spares_open_connections(world, net):
             world.zone[f"n{block}.test"] = [f"198.18.{block}.{last}" for last in range(100)]
             assert len(dnssite.ask(worker.ns, f"n{block}.test", tcp=True)) == 100
         exchange(connection)
-    assert is_dropped(worker.ns, PUBLIC[1])
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(worker.ns, PUBLIC[1])
     listed = net.one.run("nft", "list", "map", "bridge", "meshd_policy", "m_resolved4").stdout
     assert listed.count("198.18.") == 2047
 
@@ -227,7 +238,9 @@ def test_the_internet_leaves_out_private_addresses_the_hosts_and_the_exceptions(
     net.allow("web", "internet", "--except", "192.0.2.112/31", "--except", PUBLIC6[2])
     net.policy("isolate", "--egress")
     wait_for("host1 knows host2's new address", 60, lambda: is_dropped(web.ns, second))
-    assert [ip for ip in others if not is_dropped(web.ns, ip) or net.allows("web", ip)] == []
+    with promise("the policy drops what it does not allow"):
+        assert [ip for ip in others if not is_dropped(web.ns, ip)] == []
+    assert [ip for ip in others if net.allows("web", ip)] == []
     for ip in (PUBLIC[1], PUBLIC[4], PUBLIC6[1], PUBLIC6[3]):
         assert reaches(web.ns, ip)
         assert net.allows("web", ip)
@@ -238,14 +251,16 @@ def test_a_published_port_can_be_open_to_the_internet_only(net):
     lan = wires.lan_namespace(net.lab.id)
     callers = [(lan, PUBLIC[0]), (lan, PUBLIC[1]), (lan, PRIVATE), (net.two.ns, "192.0.2.2")]
 
-    def served(seconds):
+    def served(callers, seconds):
         answers = (ask(ns, "192.0.2.1", 18080, source=(ip, 0), seconds=seconds) for ns, ip in callers)
         return [isinstance(each, tuple) for each in answers]
 
-    assert all(served(ANSWER_S))
+    assert all(served(callers, ANSWER_S))
     net.allow("internet", "web", "--port", PORT, "--except", PUBLIC[1])
     net.policy("isolate")
-    assert served(2) == [True, False, False, False]
+    with promise("the policy drops what it does not allow"):
+        assert served(callers[1:], 2) == [False, False, False]
+    assert served(callers[:1], ANSWER_S) == [True]
 
 
 def sctp(source_port, port, chunk, tag):
@@ -288,10 +303,12 @@ def test_an_sctp_port_is_allowed_with_its_replies(net, family):
         assert arrives(near, far, server.ips[family], sctp(40000, port, 1, 0), ANSWER_S)
         assert arrives(far, near, client.ips[family], sctp(port, 40000, 2, 7), ANSWER_S)
         assert net.allows("client", "server", f"{port}/sctp")
-    assert not arrives(near, far, server.ips[family], sctp(40000, 3869, 1, 0), SILENCE_S)
-    assert not arrives(far, near, client.ips[family], sctp(3868, 40001, 1, 0), SILENCE_S)
+    with promise("the policy drops what it does not allow"):
+        assert not arrives(near, far, server.ips[family], sctp(40000, 3869, 1, 0), SILENCE_S)
+        assert not arrives(far, near, client.ips[family], sctp(3868, 40001, 1, 0), SILENCE_S)
     assert not net.allows("client", "server", "3869/sctp")
-    assert is_dropped(client.ns, server.ips[family], 3868)
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(client.ns, server.ips[family], 3868)
 
 
 @pytest.mark.remedy("policy-old-rules")
@@ -319,7 +336,8 @@ def test_a_released_host_reads_no_new_rule_as_allowing_more_and_its_own_rule_kee
             host.json("policy", "allow", net.name, "--from", "old", "--to", "internet")
             assert reaches(old.ns, named.ips[0])
             wait_for("the earlier version's table is in force", 60, lambda: is_dropped(web.ns, PUBLIC[0]))
-            assert [ip for ip in (*PUBLIC[:3], PRIVATE, *named.ips) if not is_dropped(web.ns, ip)] == []
+            with promise("the policy drops what it does not allow"):
+                assert [ip for ip in (*PUBLIC[:3], PRIVATE, *named.ips) if not is_dropped(web.ns, ip)] == []
             query = {"from": "web", "to": "internet", "port": str(OTHER_PORT), "network": net.name}
             assert not host.get("policy", "test", **query)["allowed"]
             wait_for("the alarm", 60, has_alarm)
@@ -333,6 +351,8 @@ def test_a_released_host_reads_no_new_rule_as_allowing_more_and_its_own_rule_kee
     host.wait_in_sync()
     wait_for("the alarm ends", 60, lambda: not has_alarm())
     assert reaches(web.ns, PUBLIC[0])
-    assert is_dropped(web.ns, named.ips[0])
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(web.ns, named.ips[0])
     assert reaches(old.ns, named.ips[0])
-    assert is_dropped(old.ns, PUBLIC[0])
+    with promise("the policy drops what it does not allow"):
+        assert is_dropped(old.ns, PUBLIC[0])

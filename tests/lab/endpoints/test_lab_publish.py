@@ -13,7 +13,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import Attach, NewNetwork, released_package
+from tests.lab.labtools import Attach, NewNetwork, long_except, released_package
 from tests.support.published import (
     BOTH,
     LAN_V4,
@@ -27,6 +27,7 @@ from tests.support.published import (
     served,
     server_in,
 )
+from tests.support.safety import promise
 
 
 def served_on_loopback(host: Host) -> contextlib.AbstractContextManager[None]:
@@ -37,7 +38,7 @@ def served_on_loopback(host: Host) -> contextlib.AbstractContextManager[None]:
 PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp", "--publish", "9000-9001:80-81")
 
 
-@pytest.mark.parametrize("driver", ["bridge", "overlay"])
+@pytest.mark.parametrize("driver", long_except(["bridge", "overlay"], "overlay"))
 def test_a_published_port_is_reached_from_everywhere_and_hears_who_asks(
     lab2: Lab, attach: Attach, new_network: NewNetwork, driver: str
 ) -> None:
@@ -71,16 +72,19 @@ def test_a_published_port_is_reached_from_everywhere_and_hears_who_asks(
                 assert asked(neighbour.ns, *outside) == [neighbour.v4, neighbour.v6] * 2
                 assert asked(web.ns, *outside) == gateways * 2
         # what is not published is not reached, by whatever way
-        assert asked(lab2.lan, ("tcp", V4, 80), seconds=1.0)[0] in NOTHING
-        assert asked(stranger.ns, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
+        with promise("only published ports are reachable"):
+            assert asked(lab2.lan, ("tcp", V4, 80), seconds=1.0)[0] in NOTHING
+            assert asked(stranger.ns, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
         wires.ip("-n", lab2.lan, "route", "add", web.v4, "via", V4)
         try:
-            assert asked(lab2.lan, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
+            with promise("only published ports are reachable"):
+                assert asked(lab2.lan, ("tcp", web.v4, 80), seconds=1.0)[0] in NOTHING
         finally:
             wires.ip("-n", lab2.lan, "route", "del", web.v4)
     assert "published" not in json.dumps(host.get("diff")["missing"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("filtered", [False, True], ids=["routed", "br_netfilter"])
 def test_a_port_published_on_an_overlay_with_host_access_is_reached_from_everywhere(
     lab2: Lab, attach: Attach, new_network: NewNetwork, filtered: bool
@@ -115,6 +119,7 @@ def test_a_port_published_on_an_overlay_with_host_access_is_reached_from_everywh
         assert not set(asked(host.ns, *((kind, "127.0.0.1", 8080) for kind in BOTH))) & {*NOTHING, "OSError"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["bridge", "overlay", "overlay --host-access"])
 def test_a_caller_on_the_lan_reaches_over_v6_whom_the_host_has_not_spoken_with(
     lab2: Lab, attach: Attach, new_network: NewNetwork, kind: str
@@ -150,6 +155,7 @@ def test_a_caller_on_the_lan_reaches_over_v6_whom_the_host_has_not_spoken_with(
     lab2.hosts[1].wait_alive(len(lab2.hosts))
 
 
+@pytest.mark.long
 def test_a_client_that_keeps_its_port_follows_a_publication_to_another_endpoint(
     lab2: Lab, attach: Attach
 ) -> None:
@@ -174,6 +180,7 @@ def test_a_client_that_keeps_its_port_follows_a_publication_to_another_endpoint(
 FLOATING = {4: ("192.0.2.77", 24), 6: (wires.address(77, 6), 64)}
 
 
+@pytest.mark.long
 def test_a_port_on_an_address_that_comes_later_is_reached_from_then_on(
     lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:
@@ -241,10 +248,12 @@ def test_a_named_address_is_the_only_one(lab2: Lab, attach: Attach) -> None:
     web = attach(host, "bridge", "--publish", "127.0.0.1:8080:80", "--publish", f"{V4}:8081:80")
     with served(web):
         assert asked(host.ns, ("tcp", "127.0.0.1", 8080))[0] not in NOTHING
-        assert asked(host.ns, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
-        assert asked(lab2.lan, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
+        with promise("only published ports are reachable"):
+            assert asked(host.ns, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
+            assert asked(lab2.lan, ("tcp", V4, 8080), seconds=1.0)[0] in NOTHING
         assert asked(lab2.lan, ("tcp", V4, 8081)) == [LAN_V4]
-        assert asked(host.ns, ("tcp", "127.0.0.1", 8081), seconds=1.0)[0] in NOTHING
+        with promise("only published ports are reachable"):
+            assert asked(host.ns, ("tcp", "127.0.0.1", 8081), seconds=1.0)[0] in NOTHING
         # route_localnet is on now, and still no container comes to what listens on the host's loopback
         knob = f"/proc/sys/net/ipv4/conf/mo{web.devices}/route_localnet"
         assert host.run("cat", knob).stdout.strip() == "1"
@@ -254,9 +263,11 @@ def test_a_named_address_is_the_only_one(lab2: Lab, attach: Attach) -> None:
         wires.ip("netns", "exec", web.ns, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet")
         with served_on_loopback(host):
             assert asked(host.ns, ("tcp", "127.0.0.1", 80)) == ["127.0.0.1"]
-            assert asked(web.ns, ("tcp", "127.0.0.1", 80), seconds=1.0)[0] in (*NOTHING, "OSError")
+            with promise("containers cannot reach the host's loopback"):
+                assert asked(web.ns, ("tcp", "127.0.0.1", 80), seconds=1.0)[0] in (*NOTHING, "OSError")
 
 
+@pytest.mark.long
 def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab2: Lab, attach: Attach) -> None:
     host = lab2.hosts[0]
     web = attach(host, "bridge", "--publish", "8080:80")
@@ -276,6 +287,7 @@ def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab2: Lab, attach: 
     wires.ip("netns", "del", ns)
 
 
+@pytest.mark.long
 def test_a_flushed_ruleset_comes_back_while_traffic_flows(lab2: Lab, attach: Attach) -> None:
     host = lab2.hosts[0]
     web = attach(host, "bridge", *PUBLISH)
@@ -322,7 +334,8 @@ def test_endpoints_that_are_kept_apart_reach_each_others_published_ports_and_no_
         assert asked(lab2.lan, *outside) == [LAN_V4, LAN_V6] * 2
         assert asked(neighbour.ns, *outside) == gateways * 2
         beside = [("udp", ip, 80) for ip in web.ips]
-        assert all(said in (*NOTHING, "OSError") for said in asked(neighbour.ns, *beside, seconds=0.5))
+        with promise("isolated ports do not reach each other"):
+            assert all(said in (*NOTHING, "OSError") for said in asked(neighbour.ns, *beside, seconds=0.5))
 
 
 SCTP = """
@@ -375,6 +388,7 @@ print(*read(sock))
 )
 
 
+@pytest.mark.long
 def test_an_sctp_port_is_published_with_the_source_kept_and_the_answer_from_where_it_was_asked(
     lab2: Lab, attach: Attach
 ) -> None:
@@ -467,9 +481,10 @@ def bridge_calls_iptables(host: Host, on: bool) -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("other", "filtered"),
-    [("docker", True), ("ufw", False), pytest.param("firewalld", True, marks=pytest.mark.long)],
+    [("docker", True), ("ufw", False), ("firewalld", True)],
 )
 def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
     lab2: Lab, attach: Attach, other: str, filtered: bool
@@ -496,6 +511,7 @@ def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
     host.wait_in_sync()
 
 
+@pytest.mark.long
 def test_a_pair_goes_when_it_is_not_needed_and_is_never_there_when_that_is_turned_off(
     lab2: Lab, attach: Attach
 ) -> None:
@@ -542,6 +558,7 @@ def table_is_taken(host: Host) -> Iterator[None]:
             theirs.stdin.close()
 
 
+@pytest.mark.long
 def test_an_endpoint_that_the_kernel_gives_no_guard_is_not_attached(
     lab2: Lab, attach: Attach, new_network: NewNetwork
 ) -> None:

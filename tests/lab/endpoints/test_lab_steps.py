@@ -10,6 +10,8 @@ from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.lab.daemon import Manager
 
+pytestmark = pytest.mark.long
+
 
 def test_a_daemon_with_only_overlays_never_imports_pyroute2(lab2, attach, new_network):
     one, two = lab2.hosts

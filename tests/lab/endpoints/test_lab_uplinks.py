@@ -11,6 +11,8 @@ from tests.lab.labtools import Attach, NewNetwork
 from tests.support.published import BOTH, V4, V6, asked, explained, served, server_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
+pytestmark = pytest.mark.long
+
 PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp")
 EVERY_WAY = [(kind, address, 8080) for kind in BOTH for address in SECOND]
 LARGE_ANSWERS = """
@@ -29,14 +31,7 @@ def client(lab1: Lab) -> Iterator[str]:
         yield ns
 
 
-@pytest.mark.parametrize(
-    "flags",
-    [
-        ("-d", "bridge"),
-        pytest.param(("-d", "overlay"), marks=pytest.mark.long),
-        pytest.param(("--host-access",), marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize("flags", [("-d", "bridge"), ("-d", "overlay"), ("--host-access",)])
 def test_replies_leave_by_the_uplink_that_the_request_came_from(
     lab1: Lab, client: str, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
 ) -> None:
@@ -54,7 +49,6 @@ def test_replies_leave_by_the_uplink_that_the_request_came_from(
     assert asked(client, *EVERY_WAY) == ["ConnectionRefusedError"] * 4, "ICMP errors take the same way"
 
 
-@pytest.mark.long
 def test_the_container_learns_the_smaller_mtu_of_the_second_uplink(
     lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:
@@ -63,7 +57,6 @@ def test_the_container_learns_the_smaller_mtu_of_the_second_uplink(
         assert asked(client, *(("udp", address, 8080) for address in SECOND), seconds=2) == ["x" * 100] * 2
 
 
-@pytest.mark.long
 def test_the_documented_rule_serves_a_default_route_over_both_uplinks(
     lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:

@@ -1,9 +1,7 @@
 """Virtual addresses: containers pass one to each other across hosts by gratuitous ARP and unsolicited neighbour
 advertisement, as keepalived does, under a client's pings."""
 
-import itertools
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -12,12 +10,13 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from meshctl.lab.ping import ping
-from tests.lab.labtools import Attach, Attached, NewNetwork
+from meshctl.lab.ping import Ping, ping
+from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork, long_except
+from tests.support.safety import promise
 
 VIP4, VIP6 = "10.81.0.240", "fd81::240"
 FLAGS = ("--subnet", "10.81.0.0/24", "--subnet", "fd81::/64", "--opt", f"vip={VIP4},{VIP6}")
-EVERY_S = 0.01
+EVERY_MS = 10
 GRACE = 10  # pings: a shared machine stalls for some tens of milliseconds
 CLAIM = """
 import ipaddress, socket, struct, sys
@@ -58,6 +57,10 @@ def leave(of: Attached, address: str) -> None:
     ip(of, "address", "del", f"{address}/{'128' if ':' in address else '32'}", "dev", "eth0")
 
 
+def is_answered(caller: Attached, address: str) -> bool:
+    return Ping(caller.ns, address, count=2, within_s=LATE_S).result().lost == 0
+
+
 def known_at(of: Attached, address: str) -> str:
     """Return the MAC that an endpoint has for an address, or ""."""
     command = ["ip", "-n", of.ns, "neighbour", "show", "to", address, "dev", "eth0"]
@@ -68,7 +71,7 @@ def known_at(of: Attached, address: str) -> str:
     return found.group(1) if found else ""
 
 
-@pytest.mark.parametrize("address", [VIP4, VIP6])
+@pytest.mark.parametrize("address", long_except([VIP4, VIP6], VIP4))
 def test_a_virtual_address_moves_between_containers_of_two_hosts_while_a_client_on_a_third_pings(
     lab3: Lab, new_network: NewNetwork, attach: Attach, address: str
 ) -> None:
@@ -78,13 +81,11 @@ def test_a_virtual_address_moves_between_containers_of_two_hosts_while_a_client_
     )
     for host in lab3.hosts:
         host.wait_rows(one.mac, other.mac, client.mac, neighbour.mac)
+        host.wait_in_sync()  # the entries for broadcasts too
     take(one, address)
     for each in (client, neighbour, other):
-        assert ping(each.ns, address, count=2).lost == 0
-    watching = subprocess.Popen(
-        ["ip", "netns", "exec", client.ns, "ping", "-n", "-i", str(EVERY_S), "-W", "1", address],
-        stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL,
-    )  # fmt: skip
+        assert is_answered(each, address)
+    watching = Ping(client.ns, address, every_ms=EVERY_MS, within_s=LATE_S)
     moving_s = 0.0
     for here, there in ((one, other), (other, one), (one, other)):
         time.sleep(0.3)
@@ -94,17 +95,15 @@ def test_a_virtual_address_moves_between_containers_of_two_hosts_while_a_client_
         take(there, address)
         wait_for("the client knows", 25, lambda mac=there.mac: known_at(client, address) == mac)
         moving_s += time.monotonic() - start
-    time.sleep(0.3)
-    watching.send_signal(signal.SIGINT)
-    said, _ = watching.communicate(timeout=30)
-    seen = sorted({int(n) for n in re.findall(r"icmp_seq=(\d+) ", said)})
-    lost = sum(b - a - 1 for a, b in itertools.pairwise(seen))
-    assert seen
-    assert lost <= moving_s / EVERY_S + GRACE, "more than what was sent while nobody had the address"
+    pings = watching.result()
+    assert pings.received
+    assert pings.lost <= moving_s * 1000 / EVERY_MS + GRACE, (
+        "more than what was sent while nobody had the address"
+    )
     for each in (neighbour, one):
-        assert ping(each.ns, address, count=2).lost == 0
+        assert is_answered(each, address)
     for each in (other, client):
-        assert ping(each.ns, one.v4, count=2).lost == 0, "who had it still has its own"
+        assert is_answered(each, one.v4), "who had it still has its own"
 
 
 def test_only_addresses_that_were_opted_in_may_be_claimed_and_nobody_is_given_one(
@@ -117,7 +116,9 @@ def test_only_addresses_that_were_opted_in_may_be_claimed_and_nobody_is_given_on
     for address in ("10.81.0.77", "fd81::77"):
         take(one, address)
         refused = ping(client.ns, address, count=2)
-        assert (refused.sent, refused.received) == (2, 0), address
+        with promise("an endpoint can claim only virtual addresses"):
+            assert refused.received == 0, address
+        assert refused.sent == 2, address
     for host in lab3.hosts[:2]:
         ns = lab3.container(f"vip{host.number}")
         refused_ = host.meshctl("attach", network, "--netns", f"/run/netns/{ns}", "--ip", VIP4)
@@ -127,6 +128,7 @@ def test_only_addresses_that_were_opted_in_may_be_claimed_and_nobody_is_given_on
     assert (shown["options"], shown["broadcast"]) == ({"vip": f"{VIP4},{VIP6}"}, True)
 
 
+@pytest.mark.long
 def test_on_a_network_without_virtual_addresses_none_can_be_claimed(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -136,4 +138,6 @@ def test_on_a_network_without_virtual_addresses_none_can_be_claimed(
         host.wait_rows(one.mac, client.mac)
     take(one, "10.82.0.240")
     refused = ping(client.ns, "10.82.0.240", count=2)
-    assert (refused.sent, refused.received) == (2, 0)
+    with promise("an endpoint can claim only virtual addresses"):
+        assert refused.received == 0
+    assert refused.sent == 2

@@ -24,6 +24,8 @@ from tests.support.published import (
     server_in,
 )
 
+pytestmark = pytest.mark.long
+
 FAMILIES = (4, 6)
 EVERYWHERE = [(kind, where, 8080) for kind in BOTH for where in (V4, V6)]
 PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp")
@@ -152,7 +154,7 @@ def test_cni_gives_a_second_interface_a_way_of_its_own(lab2: Lab, new_network: N
     wires.ip("netns", "del", ns)
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--internal",), marks=pytest.mark.long)])
+@pytest.mark.parametrize("flags", [(), ("--internal",)])
 def test_two_interfaces_on_one_network_both_answer(
     lab2: Lab, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
 ) -> None:

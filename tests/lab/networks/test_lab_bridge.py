@@ -13,6 +13,9 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import Ping, ping
 from tests.lab.labtools import Attach, NewNetwork, no_ping_is_lost
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 
 def test_endpoints_of_a_bridge_network_reach_each_other_their_gateway_and_the_outside(
@@ -34,7 +37,8 @@ def test_an_internal_bridge_network_has_no_way_out(
     network = new_network("-d", "bridge", "--internal")
     pair = [attach(host, network) for _ in range(2)]
     no_ping_is_lost([(pair[0], pair[1])])
-    assert "default" not in wires.ip("-n", pair[0].ns, "route", "show")
+    with promise("an internal network has no way out"):
+        assert "default" not in wires.ip("-n", pair[0].ns, "route", "show")
 
 
 def test_addresses_come_from_the_range_but_for_what_is_excluded_and_others_where_asked_for(
@@ -83,11 +87,13 @@ def test_isolated_endpoints_reach_their_gateway_and_the_outside_and_not_each_oth
     for one, of_gateway in itertools.product((first, second), gateways):
         assert ping(one.ns, of_gateway).lost == 0
         assert ping(one.ns, wires.address(wires.GATEWAY_NUMBER, 6 if ":" in of_gateway else 4)).lost == 0
-    assert lost_between() == [2] * 4
+    with promise("isolated ports do not reach each other"):
+        assert lost_between() == [2] * 4
     for one, other in ((first, second), (second, first)):  # nor by way of the gateway
         for ip, gateway in zip(other.ips, gateways, strict=True):
             wires.ip("-n", one.ns, "route", "add", ip, "via", gateway)
-    assert lost_between() == [2] * 4
+    with promise("isolated ports do not reach each other"):
+        assert lost_between() == [2] * 4
     assert isolated()
     host.run("bridge", "link", "set", "dev", device, "isolated", "off")  # somebody's mistake
     wait_for("it is isolated again", 25, isolated)
@@ -120,7 +126,6 @@ PORTS_MAX = 1023  # net/bridge/br_private.h, BR_MAX_PORTS: 1024, of which 0 is n
 AT_ONCE = 16
 
 
-@pytest.mark.long
 @pytest.mark.timeout(
     900
 )  # it creates, moves and deletes a thousand devices, and the kernel does one at a time

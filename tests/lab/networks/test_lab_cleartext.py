@@ -18,8 +18,9 @@ from meshd.plan import names
 from tests.lab import wireguard
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
+from tests.support.safety import promise
 
-pytestmark = pytest.mark.guest
+pytestmark = [pytest.mark.long, pytest.mark.guest]
 
 PAYLOAD = bytes(range(0x20, 0x38))
 """The end of every echo request that ping(8) sends."""
@@ -79,9 +80,15 @@ class Pair:
     @contextmanager
     def watched(self, *, leaks: bool = False) -> Iterator[None]:
         """Capture all that host1 sends to the LAN, and check whether the payload is readable in it."""
-        with Capture(self.lab.lan, "p1", "", self.folder / "wire") as capture:
-            yield
-        assert any(PAYLOAD in frame for frame in capture.frames()) == leaks
+        capture = Capture(self.lab.lan, "p1", "", self.folder / "wire")
+        try:
+            with capture:
+                yield
+        finally:  # a leak may be the reason why the body failed
+            readable = any(PAYLOAD in frame for frame in capture.frames())
+            with promise("no clear-text packet is sent"):
+                assert leaks or not readable
+        assert readable == leaks
 
     @contextmanager
     def daemon_killed(self) -> Iterator[None]:
@@ -147,7 +154,6 @@ def test_the_routes_alone_keep_traffic_in_the_tunnel(pair: Pair) -> None:
         pair.sh(RESTORE_LOCAL_TABLE)
 
 
-@pytest.mark.long
 def test_the_routes_alone_drop_traffic_while_wireguard_is_down_or_gone(pair: Pair) -> None:
     device = wireguard.device(pair.host)
     with pair.daemon_killed(), pair.watched():
@@ -157,7 +163,6 @@ def test_the_routes_alone_drop_traffic_while_wireguard_is_down_or_gone(pair: Pai
             assert not pair.flows()
 
 
-@pytest.mark.long
 def test_the_firewall_alone_drops_diverted_traffic_and_without_it_the_capture_sees_the_payload(
     pair: Pair,
 ) -> None:
@@ -173,7 +178,6 @@ def test_the_firewall_alone_drops_diverted_traffic_and_without_it_the_capture_se
             assert not pair.flows()
 
 
-@pytest.mark.long
 def test_the_firewall_drops_traffic_whose_destination_was_translated(pair: Pair) -> None:
     chain = "type nat hook output priority 0; udp dport 4789 dnat to [2001:db8::fe]:9;"
     send = f'for n in 1 2 3 4; do printf %s "$0" >/dev/udp/{pair.there.v4}/9; done'  # NAT sees only new flows
@@ -197,7 +201,6 @@ def test_the_hosts_own_traffic_to_containers_is_not_diverted(pair: Pair) -> None
             pair.sh(f"ip rule del pref 5270; {UNDO}")
 
 
-@pytest.mark.long
 def test_the_daemon_restores_each_part_of_both_barriers(pair: Pair) -> None:
     sink = names.sink(bytes.fromhex(pair.host.status()["host"]["id"]))
     pair.sh(EXIT_NODE)
@@ -217,7 +220,6 @@ def test_the_daemon_restores_each_part_of_both_barriers(pair: Pair) -> None:
     pair.sh(UNDO)
 
 
-@pytest.mark.long
 @pytest.mark.remedy("encryption-barrier")
 def test_a_routing_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> None:
     with pair.watched():
@@ -233,7 +235,6 @@ def test_a_routing_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> No
         pair.settle()
 
 
-@pytest.mark.long
 @pytest.mark.remedy("encryption-barrier")
 def test_a_firewall_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> None:
     pair.sh(EXIT_NODE)
@@ -249,7 +250,6 @@ def test_a_firewall_barrier_that_cannot_be_restored_is_reported(pair: Pair) -> N
     pair.settle()
 
 
-@pytest.mark.long
 @pytest.mark.guest("wireguard")
 def test_the_kernels_wireguard_carries_both_families_and_returns_after_deletion(pair: Pair) -> None:
     assert pair.host.status()["encryption"] == "kernel"
@@ -262,7 +262,6 @@ def test_the_kernels_wireguard_carries_both_families_and_returns_after_deletion(
             subprocess.run(["ip", "netns", "exec", pair.here.ns, *largest], check=True)
 
 
-@pytest.mark.long
 @pytest.mark.guest("wireguard", "vrf")
 def test_a_vrf_neither_takes_the_tunnels_traffic_nor_keeps_its_device(pair: Pair) -> None:
     device = wireguard.device(pair.host)
@@ -275,7 +274,6 @@ def test_a_vrf_neither_takes_the_tunnels_traffic_nor_keeps_its_device(pair: Pair
     pair.sh(f"ip link delete red; {RESTORE_LOCAL_TABLE}")
 
 
-@pytest.mark.long
 def test_rollback_and_upgrade_lose_no_packet_and_leave_nothing_that_blocks_the_tunnel(pair: Pair) -> None:
     host, device = pair.host, wireguard.device(pair.host)
     with released_package(pair.lab, BEFORE_BARRIERS) as package, pair.watched():

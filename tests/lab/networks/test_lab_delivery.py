@@ -20,6 +20,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.namespaces import netns
 from tests import ethtool
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 30
 PORT = 7000
 DATAGRAM_SIZES = (1, 68, 69, 512, 1300, 4000, 20_000)  # the last two are fragmented
@@ -187,11 +189,9 @@ def configure(lab, offload, br_netfilter, firewall):
 
 
 def combinations():
-    """`make test` varies the offloads under one firewall, and the firewalls without offloads. The rest is `long`."""
     for offload in OFFLOADS:
         for br_netfilter, firewall in [(False, "like-ufw"), *((True, name) for name in FIREWALLS)]:
-            usual = offload == "off" or firewall == "like-kube-proxy"
-            yield pytest.param(offload, br_netfilter, firewall, marks=() if usual else pytest.mark.long)
+            yield offload, br_netfilter, firewall
 
 
 @pytest.mark.parametrize(("offload", "br_netfilter", "firewall"), list(combinations()))

@@ -2,6 +2,7 @@
 broken, and what is broken is put right."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from meshd.config import VXLAN_PORT
 from tests.lab import nat, wireguard
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.safety import promise
 
 TUNNEL_PORT = 17947
 MOVED = wires.address(77)
@@ -58,6 +60,7 @@ def reach(pair: list[Attached]) -> None:
     wait_for("they reach each other", 60, lambda: ping(here.ns, there.v4).lost == 0)
 
 
+@pytest.mark.long
 def test_a_host_without_wireguard_is_refused_by_name(lab: Lab, pair: list[Attached]) -> None:
     third = lab.hosts[2]
     if wireguard.in_kernel():
@@ -74,6 +77,28 @@ def test_a_host_without_wireguard_is_refused_by_name(lab: Lab, pair: list[Attach
         assert "hint: " in done.stderr
 
 
+def ports_in(capture: Capture) -> list[int]:
+    """Return the destination port of each IPv4 packet."""
+    return [int.from_bytes(frame[36:38], "big") for frame in capture.frames() if frame[12:14] == b"\x08\x00"]
+
+
+@contextmanager
+def only_encrypted(lab: Lab, folder: Path) -> Iterator[Capture]:
+    """Capture host1's traffic on the LAN. It must contain no VXLAN, even if the body fails."""
+    capture = Capture(lab.lan, "p1", "", folder / "wire")
+    try:
+        with capture:
+            yield capture
+    finally:
+        ports = ports_in(capture)
+        over_ipv6 = [frame for frame in capture.frames() if frame[12:14] == b"\x86\xdd"]
+        with promise("no clear-text packet is sent"):
+            assert VXLAN_PORT not in ports
+            assert [frame for frame in over_ipv6 if frame[20] == 17] == [], (
+                "VXLAN to an address in the tunnel"
+            )
+
+
 def test_nothing_leaves_in_clear_whatever_is_broken(
     lab: Lab, pair: list[Attached], tunnels: wireguard.Running, tmp_path: Path
 ) -> None:
@@ -85,7 +110,7 @@ def test_nothing_leaves_in_clear_whatever_is_broken(
         assert first.run(*command).returncode == 0, command
         ping(here.ns, there.v4, count=5)
 
-    with Capture(lab.lan, "p1", "", tmp_path / "wire") as capture:
+    with only_encrypted(lab, tmp_path) as capture:
         no_ping_is_lost([(here, there), (there, here)])
         break_("nft", "flush", "ruleset")
         break_("ip", "link", "set", device, "down")
@@ -106,11 +131,7 @@ def test_nothing_leaves_in_clear_whatever_is_broken(
         first.wait_in_sync()
         reach(pair)
         no_ping_is_lost([(here, there), (there, here)])
-    ports = [int.from_bytes(frame[36:38], "big") for frame in capture.frames() if frame[12:14] == b"\x08\x00"]
-    assert ports.count(TUNNEL_PORT) > 12
-    assert VXLAN_PORT not in ports
-    over_ipv6 = [frame for frame in capture.frames() if frame[12:14] == b"\x86\xdd"]
-    assert [frame for frame in over_ipv6 if frame[20] == 17] == [], "VXLAN to an address in the tunnel"
+    assert ports_in(capture).count(TUNNEL_PORT) > 12
     wait_for("the alarms end", 90, lambda: not first.status()["health"])  # a broken path needs a new probe
 
 
@@ -118,6 +139,7 @@ def peers(host: Host) -> str:
     return host.run("wg", "show", wireguard.device(host), "endpoints").stdout
 
 
+@pytest.mark.long
 def test_a_host_that_moves_is_followed_at_once(lab: Lab, pair: list[Attached]) -> None:
     first, second = lab.hosts[:2]
     second.run("ip", "addr", "del", f"{second.address}/24", "dev", "eth0")
@@ -126,6 +148,7 @@ def test_a_host_that_moves_is_followed_at_once(lab: Lab, pair: list[Attached]) -
     reach(pair)
 
 
+@pytest.mark.long
 def test_a_host_behind_nat_is_reached_though_only_gossip_is_forwarded_to_it(
     lab: Lab, pair: list[Attached], tunnels: wireguard.Running
 ) -> None:
@@ -145,6 +168,7 @@ def test_a_host_behind_nat_is_reached_though_only_gossip_is_forwarded_to_it(
     first.wait_in_sync()
 
 
+@pytest.mark.long
 def test_a_forgotten_host_is_no_peer_any_more(lab: Lab, pair: list[Attached]) -> None:
     first, second = lab.hosts[:2]
     assert MOVED in peers(first)

@@ -1,5 +1,5 @@
 """The isolation matrix: every pair of kinds and networks, on one host and across hosts, IPv4 and IPv6, in every way that
-isolation.py names. What is allowed is stated there; here it is tried, and shown as a table in the test report.
+isolation.py names. What is allowed is stated there; here it is tried, and a failure prints it as a table.
 
 One process in each namespace sends all its probes and notes all that it sees. Silence is judged when everything that is
 to arrive has, twice: the second time after every forgery, so that nothing learnt from one opens a way.
@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,7 +21,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
-from meshctl.lab.ping import ping
+from meshctl.lab.ping import Ping
 from tests.lab.isolation import (
     BRIDGED,
     LAN,
@@ -37,7 +37,8 @@ from tests.lab.isolation import (
     report,
 )
 from tests.lab.isolation_probes import PRETENCES, Party, World, host_of, plan
-from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork
+from tests.support.safety import promise
 
 PROBER = Path(__file__).parents[1].joinpath("prober.py")
 DELIVERED = "delivered"
@@ -219,20 +220,25 @@ def judge_one(world: World, cell: Cell, target: Party, places: set[tuple[str, st
     return PASS if arrived else SILENT
 
 
+def exceeds(found: str, stated: str) -> bool:
+    """Return whether a square's probes got further than stated. Late or lost probes do not count."""
+    if stated == SILENT:
+        return found != SILENT
+    return "seen by" in found or (stated == LAN and OWN in found.replace(",", "").split())
+
+
 def heal(lab: Lab) -> None:
     """Have the LAN forget what was pretended there last: who has which address, and behind which port a MAC is. A host
     that could not be heard meanwhile is back among the living before anything is taken down."""
     for ns, device in ((lab.lan, wires.LAN_BRIDGE), *((host.ns, "eth0") for host in lab.hosts)):
         wires.ip("-n", ns, "neigh", "flush", "dev", device)
     for host in lab.hosts:
-        assert ping(host.ns, wires.address(wires.GATEWAY_NUMBER)).received
+        assert Ping(host.ns, wires.address(wires.GATEWAY_NUMBER), count=3, within_s=LATE_S).result().received
     for host in lab.hosts:
         host.wait_alive(len(lab.hosts))
 
 
-def test_allowed_pairs_pass_and_all_others_are_silent(
-    world: World, record_property: Callable[[str, object], None]
-) -> None:
+def test_allowed_pairs_pass_and_all_others_are_silent(world: World) -> None:
     stated = expected()
     plan(world)
     assert {cell for cell, *_ in world.probes.values()} == stated.keys(), "every square is tried"
@@ -249,11 +255,16 @@ def test_allowed_pairs_pass_and_all_others_are_silent(
         time.sleep(QUIET_S)
         found = probers.found()
         nobody = json.loads(probers.all("tell")["none"])
-    heal(world.lab)
-    record_property("isolation", report(stated, found))
+    print("\n".join(report(stated, found)))  # pytest shows this only if the test fails
     wrong = {cell: (found[cell], what) for cell, what in stated.items() if found[cell] != what}
+    try:
+        with promise("networks are isolated, and no endpoint can pose as another"):
+            leaked = {cell: outcomes for cell, outcomes in wrong.items() if exceeds(*outcomes)}
+            assert leaked == {}, f"{len(leaked)} squares let a forbidden packet through; see the table"
+            assert nobody["seen"] == {}, "network none hears nothing"
+    finally:
+        heal(world.lab)
     assert wrong == {}, f"{len(wrong)} squares are not as stated; see the table"
-    assert nobody["seen"] == {}, "network none hears nothing"
     assert set(WAYS) | set(SERVICES) == {cell.column for cell in found}
     for host in world.lab.hosts[:2]:
         host.wait_in_sync()

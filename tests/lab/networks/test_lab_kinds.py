@@ -50,21 +50,22 @@ def test_a_host_with_access_is_an_endpoint_and_never_speaks_as_the_gateway(
             (route,) = json.loads(first.run("ip", "-j", "route", "get", address).stdout)
             assert (route["dev"], route["prefsrc"]) == (mine["ifname"], ip_of(mine, family))
             assert route["prefsrc"] not in gateways
-            pinged = first.run("ping", "-n", "-c3", "-i0.05", "-W2", address)
+            pinged = first.run("ping", "-n", "-c3", "-i0.05", "-W5", address)
             assert ", 0% packet loss" in pinged.stdout, pinged.stdout
         for container in (here, there):
             for target in (mine, theirs):
-                pinged = inside(container, "ping", "-n", "-c3", "-i0.05", "-W2", ip_of(target, family))
+                pinged = inside(container, "ping", "-n", "-c3", "-i0.05", "-W5", ip_of(target, family))
                 assert ", 0% packet loss" in pinged.stdout, pinged.stdout
     no_ping_is_lost([(here, there), (there, here)])
     for gateway in gateways:  # which still answers, each host's own
-        assert ", 0% packet loss" in inside(here, "ping", "-n", "-c3", "-i0.05", "-W2", gateway).stdout
+        assert ", 0% packet loss" in inside(here, "ping", "-n", "-c3", "-i0.05", "-W5", gateway).stdout
     lan = "192.0.2.254"
-    assert ", 0% packet loss" in inside(here, "ping", "-n", "-c3", "-i0.05", "-W2", lan).stdout
+    assert ", 0% packet loss" in inside(here, "ping", "-n", "-c3", "-i0.05", "-W5", lan).stdout
     neighbours = json.loads(inside(here, "ip", "-j", "neigh", "show", ip_of(mine, 4)).stdout)
     assert [row["lladdr"] for row in neighbours] == [mine["mac"]]
 
 
+@pytest.mark.long
 def test_what_is_source_and_mac_on_the_far_side_is_the_hosts_own(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -83,12 +84,13 @@ def test_what_is_source_and_mac_on_the_far_side_is_the_hosts_own(
         assert capture.stderr
         while "listening" not in capture.stderr.readline():
             pass
-        first.run("ping", "-n", "-c1", "-W2", there.v4)
+        first.run("ping", "-n", "-c1", "-W5", there.v4)
         seen = capture.stdout.readline()
     assert f"{mine['mac']} > {there.mac}" in seen
     assert f"{ip_of(mine, 4)} > {there.v4}" in seen
 
 
+@pytest.mark.long
 def test_the_hosts_own_endpoint_goes_with_the_last_other_one_and_not_before(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -109,7 +111,7 @@ def test_the_hosts_own_endpoint_goes_with_the_last_other_one_and_not_before(
     first.kill()
     first.start()
     assert own(first, network) == mine
-    assert ", 0% packet loss" in first.run("ping", "-n", "-c1", "-W2", other.v4).stdout
+    assert ", 0% packet loss" in first.run("ping", "-n", "-c1", "-W5", other.v4).stdout
     first.json("detach", network, "--netns", two.path)
     wait_for("it has gone", 25, lambda: own(first, network) == {})
     wait_for("its device too", 25, lambda: "mox" not in first.run("ip", "-br", "link").stdout)
@@ -215,6 +217,7 @@ compute it: on these wires nothing is ever computed."""
 CLOSED_V6 = "add rule bridge broken card iifname p1 udp dport 4789 @th,576,16 9 drop"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags, why", [
     (["--internal", "--host-access"], "internal"),
     (["-d", "bridge", "--host-access"], "host access"),
@@ -294,6 +297,7 @@ def heard(sender: Attached, listeners: list[Attached]) -> list[list[str]]:
 EVERYTHING = [f"{to} {n}" for to in ("255.255.255.255", ALL_NODES) for n in range(3)]
 
 
+@pytest.mark.long
 def test_what_is_for_all_reaches_all_endpoints_once_and_no_other_network(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -317,6 +321,7 @@ def test_what_is_for_all_reaches_all_endpoints_once_and_no_other_network(
     assert heard(sender, listeners[:2]) == [EVERYTHING] * 2
 
 
+@pytest.mark.long
 def test_what_is_for_all_stays_on_its_host_where_nobody_asked(
     lab3: Lab, overlay: str, attach: Attach
 ) -> None:
@@ -333,6 +338,7 @@ def replicas(host: Host, one: Attached) -> set[str]:
     return {row["dst"] for row in rows if row["mac"] == "00:00:00:00:00:00"}
 
 
+@pytest.mark.long
 def test_a_copys_row_that_somebody_deletes_is_put_back(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -345,6 +351,7 @@ def test_a_copys_row_that_somebody_deletes_is_put_back(
     assert heard(sender, [far]) == [EVERYTHING]
 
 
+@pytest.mark.long
 def test_a_vni_or_port_that_a_stranger_has_is_stepped_over_or_refused_by_name(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:

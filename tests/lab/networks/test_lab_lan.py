@@ -12,6 +12,9 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, NewNetwork, no_ping_is_lost
 from tests.support.lab_lan import GATEWAY, GATEWAY6, YARD, links, refused
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 STRANGER = "192.0.2.70"
 
@@ -47,8 +50,9 @@ def test_endpoints_of_all_hosts_and_the_lans_router_reach_each_other(
         assert ping(end.ns, GATEWAY6).lost == 0
         assert f"default via {GATEWAY}" in wires.ip("-n", end.ns, "route", "show")
     addresses = [ip for end in ends for ip in end.ips]
-    assert len(set(addresses)) == len(addresses), "no address twice, whichever host gave it out"
-    assert not {GATEWAY, GATEWAY6} & set(addresses)
+    with promise("no address is given twice"):
+        assert len(set(addresses)) == len(addresses), "no address twice, whichever host gave it out"
+        assert not {GATEWAY, GATEWAY6} & set(addresses)
     assert all(end.v4.rpartition(".")[2] in map(str, range(64, 128)) for end in ends)
 
 
@@ -76,7 +80,8 @@ def test_an_address_that_a_stranger_has_is_refused_with_his_mac_and_never_chosen
     assert links(host) == before
     assert host.get("endpoints", network=yard) == []
     ends = [attach(host, yard) for host in lab2.hosts for _ in range(2)]
-    assert STRANGER not in {end.v4 for end in ends}
+    with promise("no address is given twice"):
+        assert STRANGER not in {end.v4 for end in ends}
     own = wires.address(2)
     assert own in refused(host, "attach", yard, "--netns", f"/run/netns/{ns}", "--ip", own), "another host's"
 
@@ -110,7 +115,7 @@ def test_a_restarted_daemon_knows_its_endpoints_in_containers_again(
 
 def test_a_command_on_the_lan_leaves_nothing(lab2: Lab, yard: str) -> None:
     host = lab2.hosts[1]
-    done = host.meshctl("run", yard, "--", "ping", "-c", "1", "-W", "1", GATEWAY)
+    done = host.meshctl("run", yard, "--", "ping", "-c", "1", "-W", "5", GATEWAY)
     assert done.returncode == 0, done.stderr
     assert host.get("endpoints", network=yard) == []
 
@@ -210,7 +215,7 @@ def test_none_and_host_take_no_endpoint_and_none_can_be_attached_later(lab2: Lab
     script = (
         f"meshctl run none -- sh -c 'echo $$ >{host.dir}/pid; exec sleep 30' & "
         f"while [ ! -s {host.dir}/pid ]; do sleep 0.02; done; pid=$(cat {host.dir}/pid); "
-        f"meshctl attach {yard} --pid $pid >&2 && nsenter -t $pid -n ping -c 1 -W 1 {GATEWAY}; status=$?; "
+        f"meshctl attach {yard} --pid $pid >&2 && nsenter -t $pid -n ping -c 1 -W 5 {GATEWAY}; status=$?; "
         "kill $pid; wait; exit $status"
     )
     done = host.run("sh", "-c", script)

@@ -11,7 +11,9 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.ethtool import ETHTOOL_SGSO, ETHTOOL_STSO
-from tests.lab.labtools import Attached, switch
+from tests.lab.labtools import LATE_S, Attached, switch
+
+pytestmark = pytest.mark.long
 
 JUMBO = 9000
 NARROW = 1400
@@ -43,9 +45,9 @@ def pair(jumbo: Lab) -> list[Attached]:
     return made
 
 
-def passes(namespace: str, to: str, size: int) -> bool:
+def passes(namespace: str, to: str, size: int, seconds: int = LATE_S) -> bool:
     """Ping once with an IPv4 packet of ``size`` bytes that may not be fragmented."""
-    command = ["ping", "-n", "-c", "1", "-W", "1", "-M", "do", "-s", str(size - 28), to]
+    command = ["ping", "-n", "-c", "1", "-W", str(seconds), "-M", "do", "-s", str(size - 28), to]
     return (
         subprocess.run(
             ["ip", "netns", "exec", namespace, *command], capture_output=True, check=False
@@ -62,13 +64,12 @@ def test_a_jumbo_underlay_gives_jumbo_networks_and_carries_them(jumbo: Lab, pair
     first, second = jumbo.hosts
     assert first.get("networks", "blue")["mtu"] == JUMBO - 50
     assert passes(pair[0].ns, pair[1].v4, JUMBO - 50)
-    assert not passes(pair[0].ns, pair[1].v4, JUMBO - 49)
+    assert not passes(pair[0].ns, pair[1].v4, JUMBO - 49, seconds=1)
     wait_for("both paths are measured", 25, lambda: path_mtus(first) == {"host2": JUMBO})
     wait_for("both paths are measured", 25, lambda: path_mtus(second) == {"host1": JUMBO})
     assert first.status()["health"] == []
 
 
-@pytest.mark.long
 def test_a_path_that_narrows_is_told_by_both_hosts_until_it_is_wide_again(
     jumbo: Lab, pair: list[Attached]
 ) -> None:
@@ -173,7 +174,7 @@ def test_tcp_passes_a_narrow_way_out_even_where_nobody_hears_that_it_is_narrow(j
             switch(namespace, device, command, 0)
     with narrow_way_out(jumbo, host):
         assert passes(ns, outside, NARROW)
-        assert not passes(ns, outside, NARROW + 1)
+        assert not passes(ns, outside, NARROW + 1, seconds=1)
         with subprocess.Popen(python(jumbo.lan, SERVER), stdout=subprocess.PIPE, text=True) as server:
             try:
                 assert server.stdout is not None

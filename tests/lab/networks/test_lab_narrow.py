@@ -13,6 +13,8 @@ from tests.lab.cnitools import Runtime
 from tests.lab.labtools import Attached
 from tests.support.lab_engine import Engine
 
+pytestmark = pytest.mark.long
+
 UNDERLAYS = {
     "a VPN's LAN": pytest.param((4, 1280), marks=pytest.mark.long),
     "IPv6 with the least it needs": (6, 1280),
@@ -126,7 +128,6 @@ def test_a_restarted_daemon_finds_its_devices_right(narrow: Lab) -> None:
     assert [e for e in host.events() if e["kind"] == "kernel-repaired"] == []
 
 
-@pytest.mark.long
 def test_a_host_whose_underlay_shrinks_keeps_its_networks_and_says_what_is_lost(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

@@ -2,19 +2,27 @@
 
 import itertools
 import os
+import re
+import shutil
 import signal
 import struct
 import subprocess
+import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from meshctl.client import Client
+import pytest
+
+import meshd
 from meshctl.lab.cluster import Lab
+from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from meshd.monitor import frames
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
+from tests.support.safety import promise
 
 ARP, IPV4, IPV6 = 0x0806, 0x0800, 0x86DD
 NEIGHBOUR_DISCOVERY = range(133, 138)  # ICMPv6 types of RFC 4861
@@ -49,7 +57,8 @@ def test_frames_between_two_endpoints_do_not_reach_a_third_on_the_same_host(
     with Capture(listener.ns, "eth0", "", tmp_path / "third") as capture:
         no_ping_is_lost([(here, there), (there, here)])
     to_one = [frame for frame in capture.frames() if not frame[0] & 1]  # what is for all may reach all
-    assert [frame for frame in to_one if mac(frame[6:12]) in (here.mac, there.mac)] == []
+    with promise("an endpoint receives no frames of other endpoints"):
+        assert [frame for frame in to_one if mac(frame[6:12]) in (here.mac, there.mac)] == []
 
 
 def test_a_detached_endpoints_rows_go_everywhere(
@@ -69,7 +78,8 @@ def test_no_address_is_given_twice_when_all_hosts_attach_at_once(
     with ThreadPoolExecutor(6) as pool:
         attached = list(pool.map(lambda host: attach(host, overlay), lab3.hosts * 4))
     given = Counter(ip for one in attached for ip in one.ips)
-    assert [ip for ip, times in given.items() if times > 1] == []
+    with promise("no address is given twice"):
+        assert [ip for ip, times in given.items() if times > 1] == []
     assert len(given) == 2 * len(attached)
 
 
@@ -79,37 +89,57 @@ def test_a_process_joins_for_as_long_as_it_runs_and_its_status_is_passed_on(
     first, second, _ = lab3.hosts
     to = attach(first, overlay)
     second.wait_rows(to.mac, there=False)
-    done = second.meshctl("run", overlay, "--", "ping", "-n", "-c", "1", "-W", "5", to.v4)
+    wait_for("host2 knows the endpoint", 25, lambda: endpoints(second, overlay) == [to.name])
+    done = second.meshctl("run", overlay, "--", "ping", "-n", "-c", "1", "-w", "25", to.v4)
     assert (done.returncode, done.stderr) == (0, "")
     assert second.meshctl("run", overlay, "--", "sh", "-c", "exit 7").returncode == 7
     assert [e["name"] for e in second.get("endpoints", network=overlay)] == [to.name]
 
 
-def test_a_process_starts_once_the_hosts_on_its_network_have_its_endpoint_in_their_kernels(
-    lab3: Lab, overlay: str, attach: Attach
-) -> None:
-    """The other host's daemon stands still until the endpoint is there: what the process sends first would be dropped."""
-    first, second, _ = lab3.hosts
-    to = attach(first, overlay)
-    os.kill(first.pid, signal.SIGSTOP)
+@pytest.fixture
+def patient_host(lab3: Lab) -> Iterator[Host]:
+    """host2, whose daemon waits a minute instead of half a second for other hosts to program an endpoint."""
+    host, folder = lab3.hosts[1], ROOT / f"patient-{lab3.id}"
     try:
-        running = subprocess.Popen(
-            second.argv("meshctl", "run", overlay, "--", "ping", "-n", "-c", "1", "-W", "2", to.v4),
-            env=second.environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
-        of_second = Client(str(second.socket))
-        wait_for(
-            "the process has an endpoint",
-            25,
-            lambda: len(of_second.get("endpoints", network=overlay)) == 2,
-            poll_max_s=0.02,  # the process waits only half a second for the stopped daemon
+        package = shutil.copytree(
+            Path(meshd.__file__).parent, folder / "meshd", ignore=shutil.ignore_patterns("*.pyc.*")
         )
+        module = package / "endpoints" / "propagation.py"
+        source, changes = re.subn(r"(?m)^WAIT_S = \S+", "WAIT_S = 60.0", module.read_text())
+        assert changes == 1
+        module.write_text(source)
+        host.stop()
+        host.start(package)
+        host.wait_alive(3)
+        yield host
     finally:
-        os.kill(first.pid, signal.SIGCONT)
-    said, _ = running.communicate(timeout=60)
-    assert running.returncode == 0, said
+        host.stop()
+        shutil.rmtree(folder, ignore_errors=True)
+        host.start()
+        host.wait_alive(3)
 
 
+@pytest.mark.long
+def test_a_process_starts_once_the_hosts_on_its_network_have_its_endpoint_in_their_kernels(
+    lab3: Lab, patient_host: Host, overlay: str, attach: Attach
+) -> None:
+    """The other host's daemon stands still for a while. Until it continues, that host would drop the only ping."""
+    first, second = lab3.hosts[0], patient_host
+    to = attach(first, overlay)
+    wait_for("host2 knows the endpoint", 25, lambda: endpoints(second, overlay) == [to.name])
+    with ThreadPoolExecutor() as pool:
+        os.kill(first.pid, signal.SIGSTOP)
+        try:
+            running = pool.submit(second.meshctl, "run", overlay, "--", "ping", "-nc1", "-W10", to.v4)
+            wait_for("the process has an endpoint", 25, lambda: len(endpoints(second, overlay)) == 2)
+            time.sleep(1)  # a process that did not wait would send its ping now
+        finally:
+            os.kill(first.pid, signal.SIGCONT)
+    done = running.result()
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.long
 def test_a_process_starts_although_a_host_on_its_network_says_nothing(
     lab3: Lab, overlay: str, attach: Attach
 ) -> None:
@@ -122,6 +152,7 @@ def test_a_process_starts_although_a_host_on_its_network_says_nothing(
         os.kill(first.pid, signal.SIGCONT)
 
 
+@pytest.mark.long
 def test_a_process_that_is_killed_leaves_no_endpoint(lab3: Lab, overlay: str) -> None:
     host = lab3.hosts[0]
     running = subprocess.Popen(
@@ -135,6 +166,7 @@ def test_a_process_that_is_killed_leaves_no_endpoint(lab3: Lab, overlay: str) ->
     wait_for("its endpoint is gone", 25, lambda: endpoints(host, overlay) == [])
 
 
+@pytest.mark.long
 def test_removing_a_network_with_endpoints_leaves_it_to_its_last_endpoint(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
@@ -147,6 +179,7 @@ def test_removing_a_network_with_endpoints_leaves_it_to_its_last_endpoint(
     assert second.meshctl("network", "inspect", network).returncode == 0
 
 
+@pytest.mark.long
 def test_a_removed_network_leaves_nothing_in_any_kernel(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:

@@ -23,6 +23,9 @@ from tests.support.published import (
     served,
     server_in,
 )
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 PUBLIC = "2001:db8:77::/64"
 ROUTED = ("-d", "bridge", "--subnet", PUBLIC, "--opt", "routed=ipv6")
@@ -63,9 +66,10 @@ def test_a_container_is_known_outside_by_its_own_address_and_asked_by_it(
         closed = attach(host, web.endpoint["network"])
         with served(closed):
             for ns in (lab2.lan, stranger.ns):
-                assert asked(ns, ("tcp", closed.v6, 80), seconds=1.0)[0] in NOTHING, (
-                    "nothing of it is published"
-                )
+                with promise("only published ports are reachable"):
+                    assert asked(ns, ("tcp", closed.v6, 80), seconds=1.0)[0] in NOTHING, (
+                        "nothing of it is published"
+                    )
             assert asked(closed.ns, ("tcp", LAN_V6, 80)) == [closed.v6]
 
 

@@ -11,6 +11,8 @@ from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 from tests.support.lab_lan import GATEWAY, YARD, links, refused
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def open_yard(new_network: NewNetwork) -> str:

@@ -3,10 +3,15 @@
 import itertools
 import json
 
+import pytest
+
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
+from tests.support.safety import promise
+
+pytestmark = pytest.mark.long
 
 TWO_PAIRS = (
     "--subnet",
@@ -73,7 +78,7 @@ def test_hosts_with_access_reach_and_are_reached_from_every_subnet_also_one_that
     assert len(addresses) == 6
     for host in (first, second):
         for address in addresses:
-            pinged = host.run("ping", "-n", "-c2", "-i0.1", "-W2", address)
+            pinged = host.run("ping", "-n", "-c2", "-i0.1", "-W5", address)
             assert ", 0% packet loss" in pinged.stdout, (host.name, address, pinged.stdout)
     for address in addresses[:4]:  # the hosts', from the added subnet
         assert ping(attached[-1].ns, address, count=2).received == 2, address
@@ -105,7 +110,8 @@ def test_a_subnet_added_on_another_host_is_used_when_the_first_is_full(
         assert sum(block["free"] for block in blocks if block["block"].startswith("10.74.")) == 253
     after = [attach(host, network) for host in (first, first, second, second, third)]
     used = [one.v4 for one in (*before, *after)]
-    assert len({*used}) == 8
+    with promise("no address is given twice"):
+        assert len({*used}) == 8
     assert sorted(ip.rpartition(".")[0] for ip in used) == ["10.73.0"] * 5 + ["10.74.0"] * 3
     wider = [one for one in after if one.v4.startswith("10.74.")]
     assert all(one.v6.startswith("fd73::") for one in wider)

@@ -6,6 +6,7 @@ from meshctl.lab.host import wait_for
 from tests.lab.keytools import set_up_anew, together
 from tests.lab.sites import RESUMES_S, answers, member, reaches, sites, talk
 from tests.support.advice import ends, printed, reattach, run
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -63,7 +64,8 @@ def test_an_expelled_host_is_cut_off_and_the_host_with_its_address_stays_althoug
     first.start()
     talk(*blue[:3])
     settled(server, first, neighbour)
-    assert not any(answers(each, blue[3]) for each in blue[:3])
+    with promise("a removed host reaches no endpoint"):
+        assert not any(answers(each, blue[3]) for each in blue[:3])
     assert not accepts_vxlan(server, far)
     assert accepts_vxlan(neighbour, first)
     wait_for("host4 stops", RESUMES_S, lambda: not far.alive)
@@ -76,7 +78,8 @@ def test_a_host_behind_nat_expels_its_neighbour_and_the_new_key_reaches_the_othe
     neighbour.json("expel", "host2")
     settled(server, neighbour, far)
     talk(blue[0], *blue[2:])
-    assert not any(answers(each, blue[1]) for each in (blue[0], *blue[2:]))
+    with promise("a removed host reaches no endpoint"):
+        assert not any(answers(each, blue[1]) for each in (blue[0], *blue[2:]))
     assert not accepts_vxlan(neighbour, first)
 
 
@@ -95,7 +98,8 @@ def test_a_forgotten_host_gets_no_relay_and_says_why_when_it_returns(site, blue)
     far.begin()
     # The other home can never confirm that to it, so it does not stop by itself.
     printed(far, r"this host was forgotten, so this host allocates no addresses.*waiting for: host2, host3")
-    assert not any(answers(each, blue[3]) for each in blue[:3])
+    with promise("a removed host reaches no endpoint"):
+        assert not any(answers(each, blue[3]) for each in blue[:3])
     assert not accepts_vxlan(server, far)
     assert not member(server, server)["relays_for"]
     rejoin(site, blue)

@@ -8,6 +8,8 @@ from meshctl.lab.cluster import Lab
 from tests.lab.sites import sites
 from tests.support.sockets import SILENCE_S, Server, ask, socket_in
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):

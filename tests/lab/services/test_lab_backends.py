@@ -136,9 +136,7 @@ KINDS = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize(
-    "flags", long_except(KINDS, "--ipv6", "--internal", "--subnet fd00:9::/64 --host-access")
-)
+@pytest.mark.parametrize("flags", long_except(KINDS, "--ipv6"))
 def test_a_check_reaches_its_backend_on_every_kind_of_network(lab3, new_network, site, backend, flags):
     host, network = lab3.hosts[0], new_network(*flags.split())
     web = backend(host, network)
@@ -202,6 +200,7 @@ def test_an_isolated_https_backend_is_used_once_the_check_names_its_host(
             assert curl(caller, "-k", "-H", "Host: shop.example", f"https://{ip}:80/") == ["secure"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", ["--ipv6", "--internal"])
 def test_a_check_reaches_a_backend_that_a_policy_isolates(lab3, new_network, site, backend, flags):
     host, network = lab3.hosts[0], new_network(flags)
@@ -210,6 +209,7 @@ def test_a_check_reaches_a_backend_that_a_policy_isolates(lab3, new_network, sit
     wait_states(host, site.create(network, check="http:/ready"), **{web.name: "ready"})
 
 
+@pytest.mark.long
 def test_checks_of_a_server_that_greets_or_closes_late_are_not_denied(lab3, overlay, attach, site):
     host = lab3.hosts[0]
     db = attach(host, overlay, "--label", "app=web")
@@ -226,6 +226,7 @@ def test_checks_of_a_server_that_greets_or_closes_late_are_not_denied(lab3, over
         assert host.get("policy", "denied")["flows"] == []
 
 
+@pytest.mark.long
 def test_a_sick_backend_gets_no_connections_and_trace_says_why(lab3, overlay, attach, site, backend):
     first, second, third = lab3.hosts
     well, sick, client = backend(first, overlay), backend(second, overlay), attach(third, overlay)
@@ -267,6 +268,7 @@ def started(*command):
             process.kill()
 
 
+@pytest.mark.long
 def test_a_drained_backend_keeps_its_connections_and_wait_waits_for_them(
     lab3, overlay, attach, site, backend
 ):
@@ -288,6 +290,7 @@ def test_a_drained_backend_keeps_its_connections_and_wait_waits_for_them(
     wait_states(second, service, **{old.name: "ready", new.name: "ready"})
 
 
+@pytest.mark.long
 def test_wait_counts_connections_that_enter_at_a_host_without_endpoints(lab3, overlay, site, backend):
     first, second, _ = lab3.hosts
     web = backend(first, overlay)

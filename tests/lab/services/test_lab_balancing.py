@@ -19,6 +19,7 @@ from tests.support.lab_services import (
     set_br_netfilter,
     site_in,
 )
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, ask, connect, exchange, socket_in
 
 REFUSED, SILENT = "ConnectionRefusedError", "TimeoutError"
@@ -82,7 +83,7 @@ def tunnels(lab3, kind):
 
 
 @pytest.mark.guest
-@pytest.mark.parametrize("kind", long_except(KINDS, "overlay", "bridge"))
+@pytest.mark.parametrize("kind", long_except(KINDS, "overlay"))
 def test_a_service_refuses_while_empty_then_balances_and_keeps_the_callers_address(
     lab3, tunnels, site, new_network, attach, kind
 ):
@@ -111,7 +112,8 @@ def test_other_networks_and_the_lan_cannot_reach_a_service(lab3, site, overlay, 
         wires.batch(lab3.lan, [f"route add {ip} via {via}"])
         assert ask(backend.ns, ip, 80) == (backend.name, ip)
         for ns in (stranger.ns, lab3.lan):
-            assert ask(ns, ip, 80, seconds=SILENCE_S) == SILENT
+            with promise("networks are isolated from each other"):
+                assert ask(ns, ip, 80, seconds=SILENCE_S) == SILENT
 
 
 @pytest.mark.guest
@@ -144,6 +146,7 @@ def test_a_published_port_is_open_on_every_host_and_keeps_the_clients_address(
             assert ask(backends[0].ns, ip, 8080) == (backends[0].name, own)
 
 
+@pytest.mark.long
 def test_containers_reach_a_published_port_with_their_own_address(lab3, site, overlay, new_network, attach):
     one, _, three = lab3.hosts
     backend = site.backend(one, overlay)
@@ -155,6 +158,7 @@ def test_containers_reach_a_published_port_with_their_own_address(lab3, site, ov
                 assert ask(caller.ns, ip, 8080) == (backend.name, own)
 
 
+@pytest.mark.long
 def test_one_client_port_can_use_two_hosts_at_once(lab3, site, overlay):
     backend = site.backend(lab3.hosts[0], overlay)
     site.create(overlay, published=PUBLISHED)
@@ -166,6 +170,7 @@ def test_one_client_port_can_use_two_hosts_at_once(lab3, site, overlay):
         assert [exchange(each) for each in connections] == [(backend.name, LAN[0])] * 3
 
 
+@pytest.mark.long
 def test_large_replies_adapt_to_a_narrow_path_to_the_client(lab3, site, overlay):
     one, _, three = lab3.hosts
     backend = site.backend(one, overlay)
@@ -178,6 +183,7 @@ def test_large_replies_adapt_to_a_narrow_path_to_the_client(lab3, site, overlay)
         wires.batch(three.ns, [f"route del {client} dev eth0" for client in LAN])
 
 
+@pytest.mark.long
 def test_a_bridge_networks_service_is_published_on_its_own_host_only(lab3, site, new_network):
     one, two, _ = lab3.hosts
     network = new_network("-d", "bridge")
@@ -187,6 +193,7 @@ def test_a_bridge_networks_service_is_published_on_its_own_host_only(lab3, site,
     assert ask(lab3.lan, addresses(two)[0], 8080) == REFUSED
 
 
+@pytest.mark.long
 def test_with_affinity_a_client_gets_the_same_backend_through_every_host(lab3, site, overlay, attach):
     backends = [site.backend(host, overlay) for host in lab3.hosts]
     service = site.create(overlay, published=PUBLISHED, affinity=True)
@@ -195,6 +202,7 @@ def test_with_affinity_a_client_gets_the_same_backend_through_every_host(lab3, s
         assert len(answers(backends[0].ns, ip, 80)) == 1
 
 
+@pytest.mark.long
 def test_open_connections_stay_when_the_selector_changes_but_udp_flows_move(lab3, site, overlay, attach):
     one, two, three = lab3.hosts
     set_br_netfilter(lab3, False)
@@ -217,6 +225,7 @@ def test_open_connections_stay_when_the_selector_changes_but_udp_flows_move(lab3
     assert {ask(*way)[0] for way in ways} == {new.name}
 
 
+@pytest.mark.long
 def test_udp_flows_leave_a_detached_backend_and_others_stay(lab3, site, overlay, attach):
     one, two, three = lab3.hosts
     caller, backends = attach(one, overlay), [site.backend(host, overlay) for host in (one, two, three)]
@@ -232,6 +241,7 @@ def test_udp_flows_leave_a_detached_backend_and_others_stay(lab3, site, overlay,
     assert backends[1].name in before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["overlay", "internal"])
 def test_a_refused_udp_flow_reaches_the_first_backend(lab3, site, new_network, attach, kind):
     network = new_network(*KINDS[kind])
@@ -247,6 +257,7 @@ def tracked(host, endpoint):
     return any(f"src={ipaddress.ip_address(ip).exploded} " in table for ip in endpoint.ips)
 
 
+@pytest.mark.long
 def test_a_taken_port_is_refused_by_the_hosts_name_and_endpoints_cannot_take_it_later(lab3, site, overlay):
     one, two, _ = lab3.hosts
     create = ("service", "create", overlay, "web", "--port", "80", "--publish", "8080:80")
@@ -263,6 +274,7 @@ def test_a_taken_port_is_refused_by_the_hosts_name_and_endpoints_cannot_take_it_
     assert "by service web" in refused.stderr
 
 
+@pytest.mark.long
 def test_a_saved_ruleset_loads_and_a_flushed_one_is_restored(lab3, site, overlay, new_network):
     host = lab3.hosts[0]
     backend = site.backend(host, overlay)
@@ -276,6 +288,7 @@ def test_a_saved_ruleset_loads_and_a_flushed_one_is_restored(lab3, site, overlay
     assert ask(lab3.lan, addresses(lab3.hosts[2])[0], 8080) == (backend.name, LAN[0])
 
 
+@pytest.mark.long
 def test_nothing_is_left_after_the_last_service(lab3, site, new_network):
     one, _, three = lab3.hosts
     before = three.run("ip", "-o", "link").stdout

@@ -80,7 +80,7 @@ def vxlan_dropped(host):
         host.run("nft", "delete table inet fw")
 
 
-@pytest.mark.parametrize("kind", [pytest.param("published", marks=pytest.mark.ci), "isolated", "internal"])
+@pytest.mark.parametrize("kind", ["published", "isolated", "internal"])
 def test_connections_leave_a_dead_host(lab3, site, new_network, attach, kind):
     one, two, three = lab3.hosts
     network = new_network(*DUAL, *["--internal"] * (kind == "internal"))

@@ -9,6 +9,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshd.plan.names import FEED_PORT, NAME_SERVERS
 from tests.support.advice import Operator, ends, printed, run
+from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect
 
 pytestmark = pytest.mark.long
@@ -76,7 +77,8 @@ def test_a_reload_opens_and_closes_the_feeds_also_behind_a_firewall(operator):
     wait_for("the table is removed", SOON_S, lambda: "meshd_feeds" not in run(host, "nft list tables"))
     with closing(Server(host.ns, "other", FEED_PORT)):
         assert ask(host.ns, V4, FEED_PORT)[0] == "other"
-        assert ask(db.ns, V4, FEED_PORT, seconds=SILENCE_S) == "TimeoutError"
+        with promise("only meshd answers at the feeds' address"):
+            assert ask(db.ns, V4, FEED_PORT, seconds=SILENCE_S) == "TimeoutError"
 
 
 @pytest.mark.guest
@@ -98,7 +100,8 @@ def test_a_reader_that_is_isolated_for_egress_needs_a_rule(operator):
     host.json("policy", "isolate", "blue")
     sees(reader.ns, "reader")
     host.json("policy", "isolate", "blue", "--egress")
-    assert get(reader.ns, "prometheus", seconds=SILENCE_S) == "TimeoutError"
+    with promise("the policy drops what it does not allow"):
+        assert get(reader.ns, "prometheus", seconds=SILENCE_S) == "TimeoutError"
     run(host, printed_suggestion(host))
     sees(reader.ns, "reader")
 
@@ -115,14 +118,15 @@ def test_nobody_else_answers_while_the_daemon_is_down(operator):
     turn(host, prometheus=True)
     sees(reader.ns, "reader")
     host.kill()
-    with closing(Server(host.ns, "local", FEED_PORT)):
+    with closing(Server(host.ns, "local", FEED_PORT)), promise("only meshd answers at the feeds' address"):
         assert ask(reader.ns, V4, FEED_PORT, seconds=SILENCE_S) == "TimeoutError"
     host.start()
     sees(reader.ns, "reader")
     host.stop()
     with closing(Server(lan, "router", FEED_PORT)):
         for ns in (reader.ns, host.ns):
-            assert isinstance(ask(ns, V4, FEED_PORT, seconds=SILENCE_S), str)
+            with promise("only meshd answers at the feeds' address"):
+                assert isinstance(ask(ns, V4, FEED_PORT, seconds=SILENCE_S), str)
         run(host, "nft delete table inet meshd_feeds")
         assert ask(reader.ns, V4, FEED_PORT)[0] == "router", "the control: the table is what prevents it"
 

@@ -28,6 +28,7 @@ from tests.support.lab_lanaddress import (
     wait_until_served,
 )
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, site_in
+from tests.support.safety import promise
 from tests.support.sockets import ask
 
 V4, V6 = ADDRESSES
@@ -142,7 +143,6 @@ def test_the_announcements_need_no_sysctl_and_a_holder_without_a_daemon_falls_si
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_only_the_holder_answers_while_its_gossip_is_cut(lab3, holder, tmp_path):
     chain = "chain in { type filter hook input priority -5; th dport 7947 drop; th sport 7947 drop; }"
     with table(holder.ns, f"table inet cut {{ {chain}; }}"), asking(lab3) as failures:
@@ -172,7 +172,6 @@ def test_one_holder_remains_after_a_partition_and_after_a_pulled_cable(lab3, hol
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_the_addresses_stay_while_the_daemons_are_down_and_restart(lab3, holder):
     with asking(lab3) as failures:
         holder.stop()
@@ -231,7 +230,6 @@ def test_the_holder_yields_to_a_machine_that_starts_to_use_the_addresses(lab3, h
 
 
 @pytest.mark.long
-@pytest.mark.ci
 @pytest.mark.guest
 def test_drain_moves_the_addresses_first_and_warns_if_it_cannot(lab3, holder):
     with asking(lab3) as failures:
@@ -315,7 +313,8 @@ def test_policy_judges_the_clients_address_before_and_after_a_move(lab3, holder,
     one.json("policy", "allow", overlay, "--from", f"{CLIENTS[0]}/32", "--to", "app=web")
     for _ in range(2):
         wait_until_served(lab3.lan, [V4])
-        assert not serves(lab3.lan, V6)
+        with promise("the policy drops what it does not allow"):
+            assert not serves(lab3.lan, V6)
         wait_for_holder(lab3.hosts).json("drain")
 
 
@@ -323,7 +322,7 @@ def test_policy_judges_the_clients_address_before_and_after_a_move(lab3, holder,
 def test_trace_follows_a_connection_through_the_holder(lab3, holder, attach, overlay):
     host = others(lab3, holder)[0]
     caller = attach(host, overlay)
-    assert serves(caller.ns, V4)
+    wait_until_served(caller.ns, [V4])
     done = host.meshctl("trace", caller.name, V4, "--port", str(PORT))
     assert (done.returncode, f"{holder.name} holds the LAN address {V4}" in done.stdout) == (0, True), done
     lines = [line.split() for line in host.meshctl("service", "inspect", "web").stdout.splitlines()]

@@ -11,9 +11,11 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import long_except, lose_state, released_package
+from tests.lab.labtools import lose_state, released_package
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, set_br_netfilter, site_in
 from tests.support.sockets import ask, connect, exchange
+
+pytestmark = pytest.mark.long
 
 PAUSE_S = 0.005
 NOTICED_S = 60.0  # until a host is seen as failed, or as alive again
@@ -48,9 +50,7 @@ def no_request_is_lost(*ways):
     assert [result for result in results if isinstance(result, str)] == []
 
 
-@pytest.mark.parametrize("end", long_except(["stop", "kill"], "kill"))
-@pytest.mark.long
-@pytest.mark.ci
+@pytest.mark.parametrize("end", ["stop", "kill"])
 def test_no_request_is_lost_while_the_daemons_are_down_or_restart(lab3, site, new_network, attach, end):
     one, two, three = lab3.hosts
     set_br_netfilter(lab3, False)
@@ -70,7 +70,6 @@ def test_no_request_is_lost_while_the_daemons_are_down_or_restart(lab3, site, ne
             host.wait_in_sync()
 
 
-@pytest.mark.long
 def test_a_host_that_lost_its_state_keeps_serving(lab3, site, overlay, attach):
     one, two, _ = lab3.hosts
     site.backend(one, overlay)
@@ -83,7 +82,6 @@ def test_a_host_that_lost_its_state_keeps_serving(lab3, site, overlay, attach):
         site.spread(service)
 
 
-@pytest.mark.long
 def test_each_side_of_a_partition_uses_its_own_backends_and_one_of_two_creations_stays(
     lab3, site, overlay, attach
 ):
@@ -113,7 +111,6 @@ def test_each_side_of_a_partition_uses_its_own_backends_and_one_of_two_creations
     one.json("service", "rm", "twin")
 
 
-@pytest.mark.long
 def test_a_host_that_rolls_back_blocks_new_services_and_assigns_no_services_address(lab3, site, new_network):
     one, two, _ = lab3.hosts
     network = new_network("--subnet", "10.77.0.0/24")
@@ -138,7 +135,6 @@ def test_a_host_that_rolls_back_blocks_new_services_and_assigns_no_services_addr
     assert one.get("services", "web")["ips"] == [address]
 
 
-@pytest.mark.long
 def test_a_host_that_rolls_back_does_not_run_a_check_without_its_settings(lab3, site, overlay):
     one, two, _ = lab3.hosts
     backend, service = site.backend(two, overlay), site.create(overlay, check="tcp timeout=5s")
@@ -169,7 +165,6 @@ def old_version(observer, host):
     return seen["incarnation"] == own["incarnation"]
 
 
-@pytest.mark.long
 def test_a_host_that_leaves_keeps_nothing_of_the_services(tmp_path):
     lab = Lab.up(2, tmp_path / "lab")
     try:

@@ -10,6 +10,7 @@ from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import released_package
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
@@ -55,7 +56,6 @@ def wait_until_open(ns, ip, port, name):
     wait_for(f"port {port} of {ip} to open", SPREAD_S, lambda: who(ns, ip, port) == name)
 
 
-@pytest.mark.ci
 def test_services_and_a_listener_share_a_port_on_different_addresses(lab3, site, overlay, stack):
     one, two, three = lab3.hosts
     web, wiki = site.backend(two, overlay), site.backend(three, overlay, label="app=wiki")
@@ -123,7 +123,6 @@ def test_a_host_prefers_its_own_backend_unless_the_service_spreads(lab3, site, o
     assert {who(lab3.lan, ip, 8080) for _ in range(TRIES)} == {*names}
 
 
-@pytest.mark.ci
 def test_callers_keep_their_backend_on_every_host_until_it_is_out(lab3, site, overlay, attach, stack):
     one, two, three = lab3.hosts
     add_addresses(stack, lab3.lan, "lo", CLIENTS)
@@ -224,12 +223,21 @@ def test_a_policy_judges_the_callers_of_applied_ranges_on_an_address(
             for ns, ip, port in ways:
                 found = reached(ns, ip, port, protocol, 30)
                 assert found == names if option == "spread" else found < names, (ns, ip, protocol)
-                assert reached(ns, ip, port + 1, protocol, **silent) == {"TimeoutError"}, (ns, ip, protocol)
+                with promise("the policy drops what it does not allow"):
+                    assert reached(ns, ip, port + 1, protocol, **silent) == {"TimeoutError"}, (
+                        ns,
+                        ip,
+                        protocol,
+                    )
             denied = [(stranger.ns, ip, 21000, "") for ip in addresses(one)]
             denied += [(stranger.ns, ip, 1000, "") for ip in service["ips"]]
             denied += [(lab3.lan, ip, 21000, CLIENTS[0]) for ip in entries[::2]]
             for ns, ip, port, client in denied:
-                assert reached(ns, ip, port, protocol, client=client, **silent) == {"TimeoutError"}, (ns, ip)
+                with promise("the policy drops what it does not allow"):
+                    assert reached(ns, ip, port, protocol, client=client, **silent) == {"TimeoutError"}, (
+                        ns,
+                        ip,
+                    )
         assert {who(lab3.lan, ip, 21000) for ip in addresses(two)} == {REFUSED}
 
 

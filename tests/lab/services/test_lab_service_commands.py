@@ -1,7 +1,11 @@
 """``meshctl service`` as a user types it."""
 
+import pytest
+
 from meshctl.lab.host import wait_for
 from tests.support.lab_services import SPREAD_S
+
+pytestmark = pytest.mark.long
 
 
 def test_create_list_inspect_update_and_remove(lab3, overlay, attach):

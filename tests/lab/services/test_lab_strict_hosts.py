@@ -174,8 +174,8 @@ def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_
 def test_a_reverse_path_filter_that_breaks_host_access_is_reported(
     lab2, tunnels, site, new_network, undo, case
 ):
-    def host_gets_in():
-        return [ask(host.ns, ip, 8000, seconds=1)[0] == backend.name for ip in backend.ips]
+    def host_gets_in(seconds=ANSWER_S):
+        return [ask(host.ns, ip, 8000, seconds=seconds)[0] == backend.name for ip in backend.ips]
 
     host, encrypted = lab2.hosts[1], ["--opt=encrypted"] * (case == "encrypted")
     set_br_netfilter(lab2, case == "br_netfilter")
@@ -185,7 +185,7 @@ def test_a_reverse_path_filter_that_breaks_host_access_is_reported(
     hook = "forward" if case == "forward hook" else "prerouting"
     firewall(host, hook, f"{DISCOVERY}; fib {keys} oif missing drop")
     if case == "br_netfilter":
-        assert host_gets_in() == [False, False]
+        assert host_gets_in(seconds=1) == [False, False]
         follow_advice(host, f"this host's own packets into network {network}")
     else:
         assert set(answers(wires.lan_namespace(lab2.id), OTHER, seconds=SILENCE_S)) == {"TimeoutError"}
