@@ -15,7 +15,7 @@ from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import long_except
 from tests.support.alerts import page
 
-QUICK = ("route via nobody", "input", "loss")
+QUICK = ("input",)
 
 
 @pytest.fixture(scope="module")
@@ -56,11 +56,12 @@ def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
         wait_for(f"traffic flows after: {found['remedy']}", 15, lambda: site.flows(case.trace))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "cause"),
     [
         ("far port", "db drops packets from web to db: 'tcp dport 80 drop'"),
-        pytest.param("far ignores pings", "db ignores pings", marks=pytest.mark.long),
+        ("far ignores pings", "db ignores pings"),
     ],
 )
 def test_the_command_printed_for_the_other_host_names_the_cause(site, name, cause):

@@ -36,7 +36,6 @@ def define(host):
     )
 
 
-@pytest.mark.ci
 def test_an_empty_twin_leaves_its_policy_to_the_network_in_use(operator):
     one, two, web, _ = apart(operator, lambda host: operator.attach(host, "web", network="shop"), define)
     for host in (one, two):

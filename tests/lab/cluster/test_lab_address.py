@@ -12,6 +12,8 @@ from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, no_ping_is_lost, released_package
 from tests.support.advice import printed, run
 
+pytestmark = pytest.mark.long
+
 PINGS = 50
 
 
@@ -90,7 +92,6 @@ def test_a_host_that_joins_by_a_private_network_sends_nothing_by_its_public_card
         assert sent(host, "eth0") - before[host, "eth0"] < PINGS / 5, "ARP and the like alone"
 
 
-@pytest.mark.long
 @no_cluster_yet
 def test_a_host_that_the_released_version_put_at_its_public_address_goes_where_it_joined(lab: Lab) -> None:
     first, second = lab.hosts
@@ -108,7 +109,6 @@ def test_a_host_that_the_released_version_put_at_its_public_address_goes_where_i
         wait_for("it moved", 45, lambda host=host: addresses(host)["host2"] == private(second))
 
 
-@pytest.mark.long
 @pytest.mark.remedy("two-networks")
 def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(lab: Lab) -> None:
     first, second = lab.hosts
@@ -146,7 +146,6 @@ def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(l
     no_ping_is_lost([(here, there), (there, here)])
 
 
-@pytest.mark.long
 @no_cluster_yet
 def test_a_named_interface_is_followed_whatever_address_it_has(lab: Lab) -> None:
     first, second = lab.hosts
@@ -159,7 +158,6 @@ def test_a_named_interface_is_followed_whatever_address_it_has(lab: Lab) -> None
         host.wait_alive(2)
 
 
-@pytest.mark.long
 @no_cluster_yet
 def test_the_token_names_the_address_that_the_daemon_has_of_several(lab: Lab) -> None:
     first, second = lab.hosts
@@ -175,7 +173,6 @@ def test_the_token_names_the_address_that_the_daemon_has_of_several(lab: Lab) ->
     assert addresses(first) == {"host1": first.address, "host2": second.address}
 
 
-@pytest.mark.long
 def test_a_vpn_with_a_better_default_route_moves_no_host(lab: Lab) -> None:
     first, second = lab.hosts
     second.configure(gossip={"bind": None})

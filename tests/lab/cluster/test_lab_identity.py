@@ -12,6 +12,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import reinstall
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def lab4(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
@@ -97,7 +99,6 @@ def test_a_copy_of_a_disk_that_boots_is_a_host_of_its_own(lab4: Lab) -> None:
     assert (fourth.dir / "state" / "cloned-1" / "journal").exists()
 
 
-@pytest.mark.long
 def test_a_copy_that_hears_of_the_first_later_makes_way_for_it(lab4: Lab) -> None:
     first, second, _, fourth = lab4.hosts
     before = host_id(second)

@@ -53,6 +53,7 @@ def test_a_host_that_leaves_takes_its_rows_its_devices_and_its_endpoints_with_it
         host.wait_in_sync()
 
 
+@pytest.mark.long
 def test_a_cluster_forms_without_a_failed_conversation(lab2: Lab) -> None:
     wait_for(
         "both have the same state", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1
@@ -61,6 +62,7 @@ def test_a_cluster_forms_without_a_failed_conversation(lab2: Lab) -> None:
         assert "failed" not in host.log.read_text()
 
 
+@pytest.mark.long
 def test_a_draining_host_takes_no_new_endpoint_also_after_a_restart_and_everybody_sees_it(lab2: Lab) -> None:
     first, second = lab2.hosts
     old, new = (f"/run/netns/{lab2.container(name)}" for name in ("old", "new"))
@@ -92,7 +94,6 @@ def test_a_draining_host_takes_no_new_endpoint_also_after_a_restart_and_everybod
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_comes_back(lab: Lab) -> None:
     first, second = lab.hosts
     first.json("network", "create", "red")

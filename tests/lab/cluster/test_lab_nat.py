@@ -13,6 +13,8 @@ from tests.lab import nat
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost
 
+pytestmark = pytest.mark.long
+
 FIRST = "192.0.2.1"
 
 

@@ -16,7 +16,7 @@ from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, undisturbed
 
-pytestmark = [pytest.mark.long, pytest.mark.ci]
+pytestmark = pytest.mark.long
 
 GOSSIP_PORT, VXLAN_PORT = 7950, 8472
 """The second cluster's."""

@@ -57,6 +57,7 @@ def test_an_underlay_of_v6_carries_both_families_at_its_full_mtu(lab: Lab) -> No
         assert (fits, beyond != 0) == (0, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [TWO_ON_V6], indirect=True)
 def test_a_host_of_both_families_takes_the_address_by_which_its_seeds_are_reached(lab: Lab) -> None:
     first, second = lab.hosts
@@ -85,6 +86,7 @@ def links(host: Host) -> dict[str, int]:
     return {link["ifname"]: link["ifindex"] for link in json.loads(host.run("ip", "-j", "link").stdout)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [THREE_ON_V4], indirect=True)
 def test_a_replaced_address_moves_the_rows_that_lead_there_and_deletes_none(lab: Lab) -> None:
     first, second, moving = lab.hosts
@@ -138,6 +140,7 @@ def test_a_replaced_address_moves_the_rows_that_lead_there_and_deletes_none(lab:
     wait_for("all know the same", 25, lambda: len({h.status()["digest"] for h in lab.hosts}) == 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lab", [THREE_ON_V4], indirect=True)
 def test_an_address_that_goes_and_comes_back_is_said_so_and_costs_nothing_more(lab: Lab) -> None:
     first, second, _ = lab.hosts

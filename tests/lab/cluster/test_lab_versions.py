@@ -23,7 +23,7 @@ from meshd.storage.bootcopy import replay
 from meshd.storage.journal import Journal
 from tests.lab.labtools import Attach, NewNetwork
 
-pytestmark = [pytest.mark.long, pytest.mark.ci]
+pytestmark = pytest.mark.long
 
 POLICY, OWN_POLICY = 31, 99
 """Kinds that this version does not know, the second never gossiped."""

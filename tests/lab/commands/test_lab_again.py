@@ -12,6 +12,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import released_package
 
+pytestmark = pytest.mark.long
+
 FILE = """
 version = 1
 [network.shop]
@@ -73,7 +75,6 @@ def post_everywhere(lab: Lab, path: str, body: dict) -> list[tuple[int, dict]]:
         return list(pool.map(post, lab.hosts))
 
 
-@pytest.mark.long
 def test_hosts_that_publish_a_service_at_the_same_moment_get_one_address(lab3: Lab, overlay: str) -> None:
     for port in range(8080, 8085):
         body = {"network": overlay, "name": f"web{port}", "ports": ["80"], "published": [f"{port}:80"]}
@@ -82,7 +83,6 @@ def test_hosts_that_publish_a_service_at_the_same_moment_get_one_address(lab3: L
         assert len({service["ips"][0] for _, service in answers}) == 1
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_file_that_a_released_host_has_applied_too_gives_one_network(tmp_path) -> None:
     body = {"content": base64.b64encode(FILE.encode()).decode()}

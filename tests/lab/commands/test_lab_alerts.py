@@ -20,6 +20,7 @@ def test_promtool_accepts_the_rules_and_nothing_fires_while_all_is_well(lab2: La
     assert firing(page(lab2.hosts[0]), tmp_path) == set()
 
 
+@pytest.mark.long
 def test_a_daemon_that_is_away_fires_for_itself_and_on_the_others(lab2: Lab, tmp_path: Path) -> None:
     first, second = lab2.hosts
     second.kill()
@@ -31,6 +32,7 @@ def test_a_daemon_that_is_away_fires_for_itself_and_on_the_others(lab2: Lab, tmp
     second.wait_alive(2)
 
 
+@pytest.mark.long
 def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
     lab2: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
 ) -> None:
@@ -49,6 +51,7 @@ def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
         first.run("ip", "link", "delete", device)
 
 
+@pytest.mark.long
 def test_a_service_without_backends_fires(
     lab2: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
 ) -> None:
@@ -64,6 +67,7 @@ def test_a_service_without_backends_fires(
         first.json("service", "rm", "web")
 
 
+@pytest.mark.long
 def test_an_open_key_fires(lab2: Lab, tmp_path: Path) -> None:
     first = lab2.hosts[0]
     (first.dir / "state" / "keyring").chmod(0o644)
@@ -74,6 +78,7 @@ def test_an_open_key_fires(lab2: Lab, tmp_path: Path) -> None:
         (first.dir / "state" / "keyring").chmod(0o600)
 
 
+@pytest.mark.long
 def test_a_daemon_without_processor_time_fires(lab2: Lab, tmp_path: Path) -> None:
     first = lab2.hosts[0]
     os.kill(first.pid, signal.SIGSTOP)
@@ -86,6 +91,7 @@ def test_a_daemon_without_processor_time_fires(lab2: Lab, tmp_path: Path) -> Non
     assert "MeshdLate" in firing(page(first), tmp_path)
 
 
+@pytest.mark.long
 def test_hosts_that_cannot_compare_fire(lab2: Lab, tmp_path: Path) -> None:
     first, second = lab2.hosts
     drop = "add table inet cut; add chain inet cut in { type filter hook input priority -300; }; add rule inet cut in tcp dport 7947 drop"

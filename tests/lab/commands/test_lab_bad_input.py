@@ -15,7 +15,6 @@ from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host
 from meshctl.setup.files import toml
 from meshd.plan import names
-from tests.lab.labtools import long_except
 
 FAILED, USAGE, UNREACHABLE = 1, 2, 3
 NOBODY = 65534
@@ -214,6 +213,7 @@ def foreground(host: Host, path: Path) -> tuple[int, list[str]]:
     return done.returncode, done.stderr.splitlines()
 
 
+@pytest.mark.long
 def test_a_port_that_is_in_use(lab1: Lab, tmp_path: Path) -> None:
     host = lab1.hosts[0]
     status, said = foreground(host, config(tmp_path, host))
@@ -224,6 +224,7 @@ def test_a_port_that_is_in_use(lab1: Lab, tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.long
 def test_a_keyring_that_is_not_there(lab1: Lab, tmp_path: Path) -> None:
     host = lab1.hosts[0]
     status, said = foreground(host, config(tmp_path, host, port=7999, keyring=str(tmp_path / "keyring")))
@@ -242,7 +243,8 @@ MADE_UNUSABLE = {
 """What is wrong with state_dir ({0}; {1} is a good one) -> how it came to be, and the words that say so."""
 
 
-@pytest.mark.parametrize("what", long_except(MADE_UNUSABLE, "a full disk"))
+@pytest.mark.long
+@pytest.mark.parametrize("what", MADE_UNUSABLE)
 def test_a_state_dir_that_cannot_be_used(lab1: Lab, tmp_path: Path, what: str) -> None:
     make, words = MADE_UNUSABLE[what]
     host = lab1.hosts[0]
@@ -259,6 +261,7 @@ def test_a_state_dir_that_cannot_be_used(lab1: Lab, tmp_path: Path, what: str) -
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.long
 def test_a_pool_without_a_free_prefix_leaves_all_but_the_default_bridge(tmp_path: Path) -> None:
     lab = Lab.up(1, tmp_path / "lab")
     try:

@@ -11,6 +11,8 @@ from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 
+pytestmark = pytest.mark.long
+
 FAILED, USAGE = 1, 2
 CARDS = (
     "link add wbr type bridge", "link add w0 type veth peer name w1", "link set w0 master wbr",

@@ -12,6 +12,8 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 
+pytestmark = pytest.mark.long
+
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
 
 
@@ -39,8 +41,6 @@ def lab_dir(tmp_path: Path) -> Any:
     meshctl("lab", "down", "--dir", str(tmp_path / "lab"))
 
 
-@pytest.mark.long
-@pytest.mark.ci
 def test_a_lab_comes_up_is_used_loses_a_daemon_gets_it_back_and_goes_down(lab_dir: Path) -> None:
     where = ("--dir", str(lab_dir))
     up = rows("up", "--hosts", "1", *where)

@@ -92,7 +92,6 @@ def documented() -> list[tuple[str, str]]:
 
 @pytest.mark.guest
 @pytest.mark.long
-@pytest.mark.ci
 def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was(bare: Bare) -> None:
     before, mounted = machine(), overlays()
     lines = [(host, line) for host, line in documented() if not line.startswith("apt ")]
@@ -123,6 +122,7 @@ def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was
     assert (machine(), overlays()) == (before, mounted)
 
 
+@pytest.mark.long
 def test_what_is_typed_on_a_host_reaches_neither_this_machines_services_nor_its_files(bare: Bare) -> None:
     before = machine()
     assert (

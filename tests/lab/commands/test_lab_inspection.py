@@ -8,11 +8,14 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+import pytest
+
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.labtools import Attach, NewNetwork
 
 
+@pytest.mark.long
 def test_doctor_names_what_fails_here_and_elsewhere(lab3: Lab) -> None:
     first, second, third = lab3.hosts
     assert {each["state"] for each in first.json("doctor")} <= {"ok", "absent", "warn"}
@@ -57,6 +60,7 @@ def test_a_report_has_all_hosts_and_no_key(lab3: Lab, tmp_path: Path) -> None:
     assert [name for name, text in contents.items() if any(secret in text for secret in secrets)] == []
 
 
+@pytest.mark.long
 def test_packets_of_an_endpoint_are_captured_and_counted(
     lab3: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
 ) -> None:

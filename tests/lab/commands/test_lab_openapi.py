@@ -16,6 +16,8 @@ from meshctl.lab.cluster import Lab
 from meshd.api.routes import ROUTES
 from tests.conftest import REAL, SOAK
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = 1000 if SOAK else 100 if REAL else 4
 CONFORMANCE = (
     checks.status_code_conformance,
@@ -102,8 +104,6 @@ def confine(case):
 
 
 @pytest.mark.parametrize("route", ORDERED, ids=lambda route: f"{route.method} {route.path}")
-@pytest.mark.long
-@pytest.mark.ci
 def test_no_request_causes_an_internal_error_or_an_undescribed_response(session, schema, route):
     operation = schema[route.path][route.method]
     modes = [operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode]

@@ -42,7 +42,6 @@ def counted(host):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab3, overlay, shop):
     web, db, cache = shop
     first = lab3.hosts[0]
@@ -84,7 +83,6 @@ def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, tmp_path):
     web, db, _ = shop
     first, file = lab3.hosts[0], tmp_path / "mesh.toml"

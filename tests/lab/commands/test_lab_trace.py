@@ -62,7 +62,6 @@ def ends(trio_of_endpoints: list[Attached]) -> list[Attached]:
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_a_working_path_is_confirmed_and_a_container_is_named_with_its_fault(
     lab3: Lab, ends: list[Attached], overlay: str, new_network: NewNetwork, attach: Attach
 ) -> None:

@@ -21,6 +21,8 @@ from meshctl.lab.host import Host, wait_for
 from meshd.plan import names
 from tests.lab.labtools import Attached, no_ping_is_lost, nothing_is_deleted, undisturbed
 
+pytestmark = pytest.mark.long
+
 SOAK = bool(os.environ.get("MESHD_SOAK"))
 VERDICT_S = 60.0
 STOPPED_S = 300.0 if SOAK else 8.0  # after the verdict, which takes about seven
@@ -40,7 +42,6 @@ def told(host: Host, kind: str, endpoint: Attached) -> int:
     return sum(e["kind"] == kind and e.get("id") == endpoint.endpoint["id"] for e in host.events())
 
 
-@pytest.mark.long
 def test_a_daemon_that_is_stopped_for_longer_than_detection_loses_nothing_and_its_endpoints_are_stale(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:
@@ -68,7 +69,6 @@ def test_a_daemon_that_is_stopped_for_longer_than_detection_loses_nothing_and_it
         assert told(host, "endpoint-up", there) == 1
 
 
-@pytest.mark.long
 def test_kill_9_and_restart_again_and_again_loses_no_packet(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:
@@ -151,7 +151,6 @@ def test_a_host_whose_nic_is_renamed_and_gets_another_mac_is_reached_at_once(
             one.wait_in_sync()
 
 
-@pytest.mark.long
 def test_rows_of_a_host_failed_for_longer_than_configured_go_and_come_back_with_it(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:

@@ -15,6 +15,8 @@ from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, pings_between, undisturbed
 
+pytestmark = pytest.mark.long
+
 DISK_MIB = 8
 MORE_THAN_A_BLOCK = 36  # endpoints, whose ends take 130 bytes each
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -124,7 +126,6 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
 
 
-@pytest.mark.long
 def test_a_host_whose_disk_is_full_to_the_last_block_comes_back_after_a_reboot(
     lab2: Lab, small: Host, overlay: str
 ) -> None:
@@ -169,7 +170,6 @@ def fill_the_last_block(host: Host, network: str, path: str) -> None:
     raise AssertionError("the disk never was full")
 
 
-@pytest.mark.long
 def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
     lab2: Lab, small: Host, pair_of_endpoints: list[Attached]
 ) -> None:

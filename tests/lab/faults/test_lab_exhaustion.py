@@ -15,6 +15,8 @@ from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, undisturbed
 
+pytestmark = pytest.mark.long
+
 CLIENTS = 1000
 STRANGER = 64748  # in the group that may read, and nobody else
 
@@ -23,7 +25,6 @@ def state(host: Host, name: str) -> str:
     return next(str(m["state"]) for m in host.get("members") if m["name"] == name)
 
 
-@pytest.mark.long
 def test_a_daemon_that_stands_still_is_failed_alone_cuts_no_traffic_and_accuses_nobody_when_it_goes_on(
     lab2: Lab, pair_of_endpoints: list[Attached]
 ) -> None:

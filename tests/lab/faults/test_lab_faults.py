@@ -9,7 +9,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import Attach, Attached, no_ping_is_lost, undisturbed
+from tests.lab.labtools import Attach, Attached, long_except, no_ping_is_lost, undisturbed
 
 VERDICT_S = 60.0
 CUT_S = 300.0 if os.environ.get("MESHD_SOAK") else 0.0  # for so long after the verdicts
@@ -47,6 +47,7 @@ def test_kill_9_of_a_daemon_loses_no_packet_is_noticed_and_its_restart_keeps_eve
     assert [ips_on(host, overlay) for host in lab3.hosts] == [before] * 3
 
 
+@pytest.mark.long
 def test_sigterm_leaves_the_data_plane_and_nobody_thinks_the_host_failed(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:
@@ -121,7 +122,7 @@ DELETED: dict[str, Callable[[str, Attached, Attached], tuple[str, ...]]] = {
 The other kinds of damage are in tests/kernel: test_kernel_watch.py detects them and test_kernel_apply.py repairs them."""
 
 
-@pytest.mark.parametrize("what", DELETED)
+@pytest.mark.parametrize("what", long_except(DELETED, "a row of a vxlan device", "the firewall's table"))
 def test_what_is_deleted_by_hand_comes_back(lab3: Lab, trio_of_endpoints: list[Attached], what: str) -> None:
     near, far, other = trio_of_endpoints
     host = lab3.hosts[0]
@@ -135,6 +136,7 @@ def test_what_is_deleted_by_hand_comes_back(lab3: Lab, trio_of_endpoints: list[A
     no_ping_is_lost(list(itertools.permutations((near, far, other), 2)))
 
 
+@pytest.mark.long
 def test_what_is_not_ours_is_left_alone_and_does_not_count(
     lab3: Lab, trio_of_endpoints: list[Attached]
 ) -> None:

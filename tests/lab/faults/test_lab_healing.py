@@ -14,6 +14,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attach, Attached, NewNetwork, lose_state
 
+pytestmark = pytest.mark.long
+
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 ROUNDS = 200 if SOAK else 4
 LOSSY = """
@@ -132,7 +134,6 @@ def lossy3(tmp_path: Path) -> Iterator[Lab]:
     lab.down()
 
 
-@pytest.mark.long
 def test_attaching_and_detaching_under_loss_and_kills_leaves_nothing_behind(lossy3: Lab) -> None:
     lab, seed = lossy3, random.randrange(1000)
     lab.hosts[0].json("network", "create", "net", "--ipv6")

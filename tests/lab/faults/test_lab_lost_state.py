@@ -18,7 +18,6 @@ from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S
 from tests.lab.labtools import (
     STATE_FILES,
     Attached,
-    long_except,
     lose_state,
     no_ping_is_lost,
     pings_between,
@@ -26,6 +25,8 @@ from tests.lab.labtools import (
     released_package,
     undisturbed,
 )
+
+pytestmark = pytest.mark.long
 
 
 def flip_a_byte(state: Path) -> None:
@@ -69,7 +70,7 @@ def web_and_db(lab: Lab) -> list[Attached]:
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)
-@pytest.mark.parametrize("harm", long_except([flip_a_byte, spoil_the_identity], flip_a_byte))
+@pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity])
 def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
     lab: Lab, harm: Callable[[Path], None]
 ) -> None:
@@ -171,7 +172,6 @@ def health(host: Host) -> str:
     return " ".join(host.status()["health"])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [1], indirect=True)
 @pytest.mark.parametrize("watched_s", [0, ALONE_S + 10])
 def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_its_kernel(
@@ -209,7 +209,6 @@ def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_i
     assert web.endpoint["id"][:8] not in addressed(host)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_without_any_copy_an_older_state_costs_no_packet_and_only_what_no_peer_knows_loses_its_name(
     lab: Lab,
@@ -238,7 +237,6 @@ def test_without_any_copy_an_older_state_costs_no_packet_and_only_what_no_peer_k
     assert old.endpoint["id"][:8] not in before
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_a_host_with_a_new_identity_takes_over_the_containers_of_its_old_one(lab: Lab) -> None:
     host, peer = lab.hosts
@@ -260,7 +258,6 @@ def test_a_host_with_a_new_identity_takes_over_the_containers_of_its_old_one(lab
     host.json("detach", "blue", "--endpoint", "web")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_a_network_that_all_hosts_have_lost_keeps_its_devices_until_its_containers_end(lab: Lab) -> None:
     host, peer = lab.hosts
@@ -285,7 +282,6 @@ def test_a_network_that_all_hosts_have_lost_keeps_its_devices_until_its_containe
     host.wait_in_sync()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [1], indirect=True)
 def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: Lab) -> None:
     (host,) = lab.hosts
@@ -305,7 +301,6 @@ def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: 
         assert fetched(host, host.address, 8080) == "hello"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lab", [1], indirect=True)
 def test_a_container_on_the_lan_that_a_backup_lacks_is_adopted(lab: Lab) -> None:
     (host,) = lab.hosts

@@ -14,6 +14,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab import outsider
 
+pytestmark = pytest.mark.long
+
 SCRIPT = Path(outsider.__file__)
 
 

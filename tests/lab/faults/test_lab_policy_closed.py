@@ -96,7 +96,6 @@ def test_a_new_container_is_closed_from_before_its_attach_until_after_its_detach
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_rules_hold_while_the_daemon_is_away_or_loses_its_state_and_return_after_a_flush(lab3, shop):
     one, two, _ = lab3.hosts
     web, cache, db = shop.run(one, "web"), shop.run(one, "cache"), shop.run(two, "db")
@@ -159,6 +158,7 @@ def test_rules_hold_through_services_and_published_ports(lab3, shop, attach, br_
     wait_for("the health check to pass", 20, checked)
 
 
+@pytest.mark.long
 def test_running_endpoints_keep_their_rules_if_the_only_records_are_lost(lab3, new_network, attach):
     host = lab3.hosts[0]
     with ExitStack() as stack:
@@ -175,6 +175,7 @@ def test_running_endpoints_keep_their_rules_if_the_only_records_are_lost(lab3, n
             assert reaches(web.ns, db.v4)
 
 
+@pytest.mark.long
 def test_a_host_that_leaves_keeps_no_table_of_a_feature(lab3, shop):
     three = lab3.hosts[2]
     shop.isolate("db")

@@ -91,6 +91,7 @@ def test_cni_sock_is_roots_alone(lab2: Lab) -> None:
     assert "PermissionError" in done.stderr
 
 
+@pytest.mark.long
 def test_two_adds_at_once_for_one_container_make_one_endpoint_that_works(lab2: Lab, runtime: Runtime) -> None:
     ns = lab2.container("twice")
     path = f"/run/netns/{ns}"
@@ -112,6 +113,7 @@ def test_many_adds_and_dels_at_once_all_work_and_leave_nothing(lab2: Lab, runtim
     assert endpoints(runtime.host, runtime.name) == []
 
 
+@pytest.mark.long
 def test_a_del_and_an_add_for_the_same_interface_follow_each_other_at_once(
     lab2: Lab, runtime: Runtime
 ) -> None:
@@ -141,6 +143,7 @@ def test_a_del_while_the_daemon_is_down_is_done_when_it_is_back(lab2: Lab, runti
     runtime.check("c2")
 
 
+@pytest.mark.long
 def test_a_media_server_publishes_all_its_ports(lab2: Lab, runtime: Runtime) -> None:
     runtime.plugins = [{"type": "meshd", "capabilities": {"portMappings": True}}]
     ports = [{"hostPort": port, "containerPort": port, "protocol": "udp"} for port in range(10_000, 26_384)]
@@ -150,6 +153,7 @@ def test_a_media_server_publishes_all_its_ports(lab2: Lab, runtime: Runtime) -> 
     assert endpoint["published"] == ["10000-26383:10000-26383/udp"]
 
 
+@pytest.mark.long
 def test_an_end_that_was_answered_is_kept_by_a_daemon_that_is_killed_at_once(
     lab2: Lab, runtime: Runtime
 ) -> None:
@@ -165,6 +169,7 @@ def test_an_end_that_was_answered_is_kept_by_a_daemon_that_is_killed_at_once(
     runtime.check("c1")
 
 
+@pytest.mark.long
 def test_a_daemon_that_is_killed_leaves_containers_as_they_are_and_knows_them_again(
     lab2: Lab, runtime: Runtime
 ) -> None:
@@ -177,6 +182,7 @@ def test_a_daemon_that_is_killed_leaves_containers_as_they_are_and_knows_them_ag
     assert ping(ns, result["ips"][0]["gateway"]).lost == 0
 
 
+@pytest.mark.long
 def test_what_the_kernel_refuses_is_rolled_back_whole(lab2: Lab, runtime: Runtime) -> None:
     ns = lab2.container("refused")
     runtime.become = ("setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin")
@@ -188,6 +194,7 @@ def test_what_the_kernel_refuses_is_rolled_back_whole(lab2: Lab, runtime: Runtim
     runtime.host.wait_in_sync()
 
 
+@pytest.mark.long
 def test_an_interface_that_is_there_is_an_error_and_left_alone(lab2: Lab, runtime: Runtime) -> None:
     ns = lab2.container("taken")
     wires.ip("-n", ns, "link", "add", "eth0", "type", "bridge")
@@ -198,6 +205,7 @@ def test_an_interface_that_is_there_is_an_error_and_left_alone(lab2: Lab, runtim
     assert endpoints(runtime.host, runtime.name) == []
 
 
+@pytest.mark.long
 def test_ipv6_is_turned_on_for_the_interface_where_the_runtime_turned_it_off(
     lab2: Lab, runtime: Runtime
 ) -> None:
@@ -207,6 +215,7 @@ def test_ipv6_is_turned_on_for_the_interface_where_the_runtime_turned_it_off(
     assert ping(ns, result["ips"][1]["gateway"]).lost == 0
 
 
+@pytest.mark.long
 def test_a_container_without_network_gets_one_while_it_runs_and_then_a_second(
     lab2: Lab, runtime: Runtime, new_network: NewNetwork
 ) -> None:
@@ -243,6 +252,7 @@ def test_a_container_without_network_gets_one_while_it_runs_and_then_a_second(
             process.kill()
 
 
+@pytest.mark.long
 def test_gc_frees_what_the_runtime_has_forgotten_and_nothing_else(
     lab2: Lab, runtime: Runtime, attach: Attach
 ) -> None:
@@ -256,6 +266,7 @@ def test_gc_frees_what_the_runtime_has_forgotten_and_nothing_else(
     assert len(endpoints(runtime.host, runtime.name)) == 2
 
 
+@pytest.mark.long
 def test_status_follows_the_daemon(lab2: Lab, runtime: Runtime) -> None:
     runtime.version = "1.1.0"
     assert runtime.ask("STATUS").returncode == 0
@@ -275,6 +286,7 @@ def test_status_follows_the_daemon(lab2: Lab, runtime: Runtime) -> None:
     assert runtime.host.status()["ready"]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not (REFERENCE / "bridge").exists(), reason="needs containernetworking-plugins")
 def test_a_port_of_podman_4_answers_when_the_bridge_plugin_takes_the_default_route_afterwards(
     lab2: Lab, runtime: Runtime
@@ -295,6 +307,7 @@ def test_a_port_of_podman_4_answers_when_the_bridge_plugin_takes_the_default_rou
 
 
 # --- chains -----------------------------------------------------------------------------------------------------
+@pytest.mark.long
 @pytest.mark.skipif(not (REFERENCE / "portmap").exists(), reason="needs containernetworking-plugins")
 def test_the_reference_plugins_work_behind_ours(lab2: Lab, new_network: NewNetwork) -> None:
     runtime = Runtime(lab2.hosts[0], new_network())
@@ -368,6 +381,7 @@ def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab2: L
     assert refused.value.code == 101
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not (REFERENCE / "ptp").exists(), reason="needs containernetworking-plugins")
 def test_ours_works_behind_others(lab2: Lab, runtime: Runtime, tmp_path: Path) -> None:
     ipam = {"type": "host-local", "dataDir": str(tmp_path), "subnet": "172.30.9.0/24"}

@@ -57,6 +57,7 @@ def test_containers_of_two_engines_and_a_namespace_meet_on_one_network(
     three.wait_rows(everybody[0].mac, everybody[1].mac, there=False)
 
 
+@pytest.mark.long
 def test_a_daemon_that_was_killed_knows_docker_networks_and_endpoints_again(
     lab3: Lab, blue: str, engine_on: NewEngine
 ) -> None:
@@ -79,6 +80,7 @@ def test_a_daemon_that_was_killed_knows_docker_networks_and_endpoints_again(
     wait_for("nothing is left", 25, lambda: one.get("endpoints", network=blue) == [])
 
 
+@pytest.mark.long
 def test_docker_run_ip_and_ip6_are_what_was_said_also_after_a_restart(
     lab3: Lab, new_network: NewNetwork, engine_on: NewEngine
 ) -> None:

@@ -20,7 +20,7 @@ from tests.lab.cnitools import Runtime
 from tests.lab.labtools import lose_state, released_package
 from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, pod_network, settle
 
-pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")]
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
 
@@ -138,7 +138,6 @@ def br_netfilter_hidden(host):
         subprocess.run([*enter, "umount", folder], check=True)
 
 
-@pytest.mark.long
 def test_without_br_netfilter_services_are_masqueraded_until_it_is_loaded(lab3, pods):
     one, client, far = lab3.hosts[0], pods["client"], pods["far"]
     bridge = "mo" + one.get("networks", "pods")["id"][:8]
@@ -158,7 +157,6 @@ def test_without_br_netfilter_services_are_masqueraded_until_it_is_loaded(lab3, 
     assert source_seen(client.ns, far.service_ips[0], far) == client.ips[0]
 
 
-@pytest.mark.long
 def test_a_host_of_the_released_version_refuses_the_network_and_joins_it_after_an_upgrade(lab3, pods):
     one, _, third = lab3.hosts
     third.stop()

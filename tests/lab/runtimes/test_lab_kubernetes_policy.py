@@ -12,7 +12,7 @@ from meshctl.lab import wires
 from meshd.kernel.host import brnetfilter
 from tests.lab.podtools import NODE_PORT, PORT, open_socket, passes, pod_network, settle
 
-pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")]
 
 KINDS = (socket.SOCK_STREAM, socket.SOCK_DGRAM)
 NODE_SERVICE = "10.96.0.99"  # leads to host2 itself, as the API server's Service does

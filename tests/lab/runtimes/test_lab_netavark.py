@@ -98,7 +98,8 @@ def way_out(ns: str, destination: str = LAN_V4) -> dict[str, Any]:
     return dict(json.loads(wires.ip("-j", "-n", ns, "route", "get", destination))[0])
 
 
-@pytest.mark.parametrize("order", [pytest.param((0, 1), marks=pytest.mark.long), (1, 0)])
+@pytest.mark.long
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
     lab2: Lab, plugin: Plugin, new_network: NewNetwork, order: tuple[int, int]
 ) -> None:
@@ -126,9 +127,8 @@ PODMAN_RULES = """table inet podman {
 }"""
 
 
-@pytest.mark.parametrize(
-    ("ours", "podmans"), [("eth0", "eth1"), pytest.param("eth1", "eth0", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("ours", "podmans"), [("eth0", "eth1"), ("eth1", "eth0")])
 def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
     lab2: Lab, plugin: Plugin, new_network: NewNetwork, ours: str, podmans: str
 ) -> None:
@@ -153,6 +153,7 @@ def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
         plugin(host, "teardown", f"/run/netns/{ns}", **request)
 
 
+@pytest.mark.long
 def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab2: Lab, plugin: Plugin) -> None:
     host = lab2.hosts[0]
     assert plugin(host, "info")[1]["api_version"] == "1.0.0"

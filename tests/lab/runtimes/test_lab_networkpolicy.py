@@ -20,7 +20,7 @@ from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, NamedPort, Peer
 from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
 from tests.lab.cnitools import CniError, Runtime
-from tests.lab.labtools import lose_state
+from tests.lab.labtools import long_except, lose_state
 from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, passes, pod_network, settle
 from tests.support.watcher import FakeWatcher
 
@@ -133,6 +133,7 @@ def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_
     assert verdicts() == {False}
 
 
+@pytest.mark.long
 @FAMILIES
 def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
     client, near = site.pods["client"].ips[family], site.pods["near"].ips[family]
@@ -152,6 +153,7 @@ def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
     assert ports == [1000, 1500, 1900]
 
 
+@pytest.mark.long
 @FAMILIES
 def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
     site.enforce(far=CLOSED)
@@ -171,6 +173,7 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
     assert passes(far.ns, own_ips(two)[family], two.ns)
 
 
+@pytest.mark.long
 def test_link_local_addresses_do_not_get_around_a_policy(site):
     def reaches():
         mac = endpoint(site.lab.hosts[0], "near")["mac"]
@@ -185,6 +188,7 @@ def test_link_local_addresses_do_not_get_around_a_policy(site):
     assert not reaches()
 
 
+@pytest.mark.long
 def test_dns_queries_to_meshd_need_a_rule_too(site):
     def answered():
         with open_socket(site.pods["client"].ns, NAME_SERVERS[0], UDP) as sock:
@@ -200,6 +204,7 @@ def test_dns_queries_to_meshd_need_a_rule_too(site):
     wait_for("an answer arrives", SETTLE_S, answered)
 
 
+@pytest.mark.long
 def test_a_connection_ends_when_its_client_leaves_the_group(site):
     site.enforce(far=Policy(only("client")))
     client, far = site.pods["client"], site.pods["far"]
@@ -239,7 +244,9 @@ def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(si
     Runtime(one, "pods").delete("pod9")
 
 
-@pytest.mark.parametrize("command", ["flush ruleset", "delete table inet meshd_podpolicy"])
+@pytest.mark.parametrize(
+    "command", long_except(["flush ruleset", "delete table inet meshd_podpolicy"], "flush ruleset")
+)
 def test_isolated_pods_stay_closed_without_their_rules_and_a_restart_needs_no_watcher(site, command):
     one, watcher = site.lab.hosts[0], site.watchers[0]
     site.enforce(near=Policy(only("far")), client=Policy(egress=()))
@@ -309,6 +316,7 @@ def test_status_names_the_labels_that_an_endpoint_cannot_hold(site):
     wait_for("the alarm ends", ALARM_S, lambda: not alarm(one, "miss some labels"))
 
 
+@pytest.mark.long
 def test_switching_off_opens_the_pods_and_leaves_nothing_behind(site):
     one = site.lab.hosts[0]
     site.enforce(near=CLOSED)

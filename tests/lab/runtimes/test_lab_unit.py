@@ -113,6 +113,7 @@ exec /usr/sbin/nft "$@"
 WATCHDOG_S = 1.0
 
 
+@pytest.mark.long
 def test_ready_comes_last_and_the_watchdog_is_fed_until_a_kernel_call_hangs(
     host: Host, manager: ServiceManager
 ) -> None:
@@ -150,6 +151,7 @@ def test_ready_comes_last_and_the_watchdog_is_fed_until_a_kernel_call_hangs(
     host.stop()
 
 
+@pytest.mark.long
 def test_a_watchdog_of_a_daemon_that_stands_still_gets_nothing(host: Host, manager: ServiceManager) -> None:
     host.start(manager=Manager(environment=manager.environment))
     manager.until("WATCHDOG=1")
@@ -206,14 +208,13 @@ def test_a_reload_uses_what_it_can_and_names_what_needs_a_restart(host: Host) ->
         host.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "text", "error"),
     [
         ("meshd.toml", "[gossip]\nprot = 1\n", "meshd.toml: gossip.prot: unknown key"),
-        pytest.param(
-            "meshd.toml", '[log]\nlevel = "loud"\n', "meshd.toml: log.level: ", marks=pytest.mark.long
-        ),
-        pytest.param("meshd.toml", "[log\n", "meshd.toml: not TOML", marks=pytest.mark.long),
+        ("meshd.toml", '[log]\nlevel = "loud"\n', "meshd.toml: log.level: "),
+        ("meshd.toml", "[log\n", "meshd.toml: not TOML"),
         ("keyring", "zz\n", "keyring: line 1: not KEYID:BASE64"),
     ],
 )
