@@ -1,16 +1,16 @@
 """A real daemon under requests that schemathesis generates from its OpenAPI description, valid and invalid. No
-request may cause an internal error, and every response must match the description."""
+request may cause an internal error, and every response must match the description.
+
+schemathesis and the validator are imported where they are used, because they would slow down every collection.
+"""
 
 import socket
 
 import pytest
 import requests
-import schemathesis
 import urllib3
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from openapi_spec_validator import OpenAPIV31SpecValidator
-from schemathesis.specs.openapi import checks
 
 from meshctl.lab.cluster import Lab
 from meshd.api.routes import ROUTES
@@ -19,11 +19,6 @@ from tests.conftest import REAL, SOAK
 pytestmark = pytest.mark.long
 
 EXAMPLES = 1000 if SOAK else 100 if REAL else 4
-CONFORMANCE = (
-    checks.status_code_conformance,
-    checks.content_type_conformance,
-    checks.response_schema_conformance,
-)
 EXISTING = {
     "network": "blue", "endpoint": "web", "from": "web", "to": "db", "host": "host2", "bridge": "br0",
     "interface": "spare0", "name": "blue",
@@ -87,10 +82,14 @@ def description(session):
 
 @pytest.fixture(scope="module")
 def schema(description):
+    import schemathesis
+
     return schemathesis.openapi.from_dict(description)
 
 
 def test_the_served_description_is_valid_openapi_3_1(description):
+    from openapi_spec_validator import OpenAPIV31SpecValidator
+
     OpenAPIV31SpecValidator(description).validate()
     assert sum(map(len, description["paths"].values())) == len(ROUTES)
 
@@ -105,8 +104,16 @@ def confine(case):
 
 @pytest.mark.parametrize("route", ORDERED, ids=lambda route: f"{route.method} {route.path}")
 def test_no_request_causes_an_internal_error_or_an_undescribed_response(session, schema, route):
+    from schemathesis import GenerationMode
+    from schemathesis.specs.openapi import checks
+
+    conformance = [
+        checks.status_code_conformance,
+        checks.content_type_conformance,
+        checks.response_schema_conformance,
+    ]
     operation = schema[route.path][route.method]
-    modes = [operation.as_strategy(generation_mode=mode) for mode in schemathesis.GenerationMode]
+    modes = [operation.as_strategy(generation_mode=mode) for mode in GenerationMode]
     last = route.path == "/v1/leave"
 
     @settings(max_examples=1 if last else EXAMPLES)
@@ -118,6 +125,6 @@ def test_no_request_causes_an_internal_error_or_an_undescribed_response(session,
                 part.update({key: name for key, name in EXISTING.items() if key in part})
         response = case.call(base_url="http://localhost", session=session, timeout=60)
         assert response.status_code != 500, response.text
-        case.validate_response(response, checks=list(CONFORMANCE))
+        case.validate_response(response, checks=conformance)
 
     try_one()
