@@ -9,6 +9,7 @@ from meshd.policy.enforce import FULL_SHOWN_S
 from meshd.policy.tracking import LASTING_RATE
 from tests.lab.labtools import lose_state, put_back, reinstall
 from tests.support.advice import NOTICED_S, ends, flows, printed, reattach, run
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, ask, socket_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -28,6 +29,12 @@ def is_enforced(web, cache, db):
     return allowed and ask(cache.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
 
 
+def check_enforced(web, cache, db):
+    assert ask(web.ns, db.v4, 8000) == (db.name, web.v4)
+    with promise("the policy lets no forbidden packet through"):
+        assert ask(cache.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
+
+
 @pytest.mark.remedy("policy-lost", "adopted")
 @pytest.mark.parametrize("loss", ["state", "state and identity", "older backup"])
 def test_an_earlier_export_restores_names_policy_and_services(operator, loss):
@@ -41,13 +48,13 @@ def test_an_earlier_export_restores_names_policy_and_services(operator, loss):
         put_back(backup, host.dir / "state")
     host.start()
     assert "the policy records" in str(host.status()["health"])
-    assert is_enforced(*containers)
+    check_enforced(*containers)
     ends(host, "its state was lost")
     command = printed(host, f"{LOST}.* (meshctl apply -f FILE), where .* then restart the containers")
     run(host, command.replace("FILE", "/run/saved"))
     web, cache, db = (reattach(each, "--label", f"app={each.name}") for each in containers)
     ends(host)
-    assert is_enforced(web, cache, db)
+    check_enforced(web, cache, db)
     assert ask(web.ns, host.get("services", "store")["ips"][0].partition("/")[0], 80)[0] == "db"
     assert run(host, "meshctl export") == run(host, "cat /run/saved")
 
@@ -70,7 +77,7 @@ def test_the_warning_outlasts_the_isolated_containers_until_the_policy_is_typed_
     printed(host, f"{LOST}.* or with meshctl policy allow and isolate")
     run(host, POLICY)
     ends(host)
-    assert is_enforced(*containers)
+    check_enforced(*containers)
 
 
 @pytest.mark.remedy("policy-lost", "unknown-networks")
@@ -83,10 +90,10 @@ def test_endpoints_stay_isolated_while_no_running_host_knows_their_network(opera
     two.start()
     printed(two, "start a host that knows these networks")
     printed(two, LOST)
-    assert is_enforced(*containers)
+    check_enforced(*containers)
     one.start()
     ends(two)
-    assert is_enforced(*containers)
+    check_enforced(*containers)
 
 
 @pytest.mark.remedy("policy-forwarding")
@@ -104,7 +111,7 @@ def test_a_router_that_was_attached_before_the_isolation_arrived_is_detached(ope
     flows(
         reattach(router, "--allow", "forwarding", network="edge"), operator.attach(two, "x", network="edge")
     )
-    assert is_enforced(web, cache, db)
+    check_enforced(web, cache, db)
 
 
 @pytest.mark.remedy("policy-refused")
@@ -126,7 +133,7 @@ def test_diff_shows_why_the_kernel_refuses_the_policy(operator):
         assert "table bridge meshd_policy" in shown, shown
         assert "not permitted" in shown, shown
     ends(host)
-    assert is_enforced(*containers)
+    check_enforced(*containers)
 
 
 @pytest.mark.remedy("policy-flows-full")
@@ -145,7 +152,7 @@ def test_the_printed_command_finds_the_container_that_opens_too_many_flows(opera
     run(host, f"meshctl detach blue --endpoint {culprit}")
     ends(host, seconds=FULL_SHOWN_S + NOTICED_S)
     assert ask(db.ns, cache.v4, 8000, "udp") == ("cache", db.v4)
-    assert is_enforced(web, cache, db)
+    check_enforced(web, cache, db)
 
 
 @pytest.mark.remedy("policy-barrier")
@@ -156,11 +163,12 @@ def test_an_ingress_qdisc_that_keeps_out_the_barrier_is_deleted(operator):
     )
     run(host, f"tc qdisc add dev {db.port} ingress; {POLICY}")
     command = printed(host, "refuses the policy's tc filters .* delete it: (.*)")
-    assert is_enforced(web, cache, db)
+    check_enforced(web, cache, db)
     assert "(policy barrier)" in host.run("sh", "-c", "meshctl diff").stdout
     run(host, command)
     ends(host)
-    assert is_enforced(web, cache, db)
+    check_enforced(web, cache, db)
     host.stop()
     run(host, "nft flush ruleset")
-    assert ask(cache.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
+    with promise("the policy lets no forbidden packet through"):
+        assert ask(cache.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"

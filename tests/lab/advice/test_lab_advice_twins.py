@@ -5,6 +5,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.support.advice import ends, flows, printed, reattach, run
+from tests.support.safety import promise
 from tests.support.sockets import ask
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -43,7 +44,8 @@ def test_an_empty_twin_leaves_its_policy_to_the_network_in_use(operator):
     app, other = (operator.attach(two, name, network="shop") for name in ("app", "other"))
     wait_for("app reaches web", 60, lambda: ask(app.ns, web.v4, 8000)[0] == "web")
     flows(other, app)
-    assert ping(other.ns, web.v4).received == 0
+    with promise("the policy lets no forbidden packet through"):
+        assert ping(other.ns, web.v4).received == 0
     for host in (one, two):
         ends(host)
 

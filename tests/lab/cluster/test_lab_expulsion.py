@@ -12,6 +12,7 @@ from meshctl.lab.host import Host, wait_for
 from tests.lab.keytools import MEET_S, alive, plug, primary, says, set_up_anew, together
 from tests.lab.labtools import Attached, no_ping_is_lost, reinstall
 from tests.support.advice import printed, run
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -99,10 +100,12 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     for host in honest:
         host.wait_in_sync()
         wait_for(f"{host.name} is well", MEET_S, lambda host=host: host.status()["health"] == [])
-        assert thief.address not in host.run("nft", "list", "ruleset").stdout
+        with promise("an expelled host is shut out"):
+            assert thief.address not in host.run("nft", "list", "ruleset").stdout
     no_ping_is_lost([(web, db), (db, cache), (cache, web)])
     assert says(thief, "is not admitted").endswith("meshctl join TOKEN")
-    assert primary(first) not in (thief.dir / "state" / "keyring").read_text().split(":")[0]
+    with promise("an expelled host is shut out"):
+        assert primary(first) not in (thief.dir / "state" / "keyring").read_text().split(":")[0]
     notes = [
         line.split()[-1] for line in first.meshctl("members", "--all").stdout.splitlines() if "host2" in line
     ]
@@ -153,4 +156,5 @@ def test_a_forgotten_host_gets_no_later_key_and_still_stops(lab: Lab) -> None:
     forgotten.begin()
     wait_for("it ends", MEET_S, lambda: not forgotten.alive)
     assert "this host was forgotten" in forgotten.log.read_text()
-    assert f"{new}:" not in (forgotten.dir / "state" / "keyring").read_text()
+    with promise("a forgotten host gets no later key"):
+        assert f"{new}:" not in (forgotten.dir / "state" / "keyring").read_text()

@@ -10,6 +10,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.support.safety import promise
 
 MOVES = 6
 
@@ -110,6 +111,8 @@ def test_a_dead_hosts_fixed_address_is_reused_once_every_remaining_host_was_hear
     said = taker.meshctl("forget", "host4", "--fenced").stdout.splitlines()
     assert said[-1].startswith("the takeover is waiting for host3, which has failed")
     refused, path = attach(lab4, taker, "green", *fixed)
+    with promise("no address is given twice"):
+        assert isinstance(refused, str), refused
     assert "the takeover of its addresses waits for host3" in refused
     wait_for("the heir says so", 25, lambda: "until it has heard from host3" in str(heir.status()["health"]))
     off.start()

@@ -12,6 +12,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.setup import operator
 from tests.lab.keytools import all_use, primary, says, set_up_anew
+from tests.support.safety import promise
 
 
 @pytest.fixture(scope="module")
@@ -133,4 +134,5 @@ def test_an_expelled_host_is_refused_by_all_and_its_endpoints_go(
     )
     wait_for("an honest daemon ends", 60, lambda: not thief.alive)
     keyring = Path(thief.dir / "state" / "keyring").read_text()
-    assert not any(primary(first) in line for line in keyring.splitlines())
+    with promise("an expelled host is shut out"):
+        assert not any(primary(first) in line for line in keyring.splitlines())

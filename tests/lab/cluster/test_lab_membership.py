@@ -9,6 +9,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.safety import promise
 
 
 @pytest.fixture
@@ -111,7 +112,8 @@ def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_com
     assert "--fenced" in first.meshctl("forget", "host2").stderr
     address, heir = gone["ips"][0].partition("/")[0], f"/run/netns/{lab.container('heir')}"
     take_over = ("attach", "red", "--netns", heir, "--ip", address)
-    assert "meshctl forget host2 --fenced" in first.meshctl(*take_over).stderr
+    with promise("no address is given twice"):
+        assert "meshctl forget host2 --fenced" in first.meshctl(*take_over).stderr
     total = sum(owners(first, "red").values())  # free ones: the endpoint's is not among them yet
     said = first.json("forget", "host2", "--fenced")
     assert {each["to"] for each in said["blocks"]} == {"host1"}
@@ -190,9 +192,10 @@ def test_a_host_with_another_clusters_key_is_never_seen(lab: Lab) -> None:
     for file in (second.dir / "state").iterdir():
         file.unlink()
     second.start()
-    assert second.status()["cluster"]["alive"] == 1
-    assert first.status()["cluster"]["alive"] == 1
-    assert [m["name"] for m in second.get("members")] == ["host2"]
+    with promise("a host without the cluster's key is not admitted"):
+        assert second.status()["cluster"]["alive"] == 1
+        assert first.status()["cluster"]["alive"] == 1
+        assert [m["name"] for m in second.get("members")] == ["host2"]
 
 
 def states(lab: Lab) -> dict[str, str]:

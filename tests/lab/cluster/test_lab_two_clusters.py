@@ -15,6 +15,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, undisturbed
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -122,7 +123,8 @@ def test_each_has_its_own_and_sees_the_others_as_foreign(clusters: list[Cluster]
     for mine, theirs in (clusters, reversed(clusters)):
         no_ping_is_lost([(mine.ends[0], mine.ends[1]), (mine.ends[1], mine.ends[0])])
         stranger = Ping(mine.ends[0].ns, theirs.ends[1].v4, count=1).result()
-        assert stranger.lost == stranger.sent == 1
+        with promise("no packet passes between two clusters"):
+            assert stranger.lost == stranger.sent == 1
         for host, end in zip(mine.hosts, theirs.ends, strict=True):
             assert [m["name"] for m in sorted(host.get("members"), key=lambda m: m["name"])] == [
                 h.name for h in mine.hosts
@@ -143,7 +145,8 @@ def test_no_subnet_is_chosen_twice(clusters: list[Cluster]) -> None:
     ]
     assert len(taken) >= 2 * 3
     v4 = [net for net in taken if net.version == 4]
-    assert not [(a, b) for a in v4 for b in v4 if a is not b and a.overlaps(b)]
+    with promise("no subnet is given twice"):
+        assert not [(a, b) for a in v4 for b in v4 if a is not b and a.overlaps(b)]
 
 
 @pytest.mark.parametrize("which", [0, 1], ids=["the first", "the second"])
@@ -219,6 +222,8 @@ def test_a_container_of_one_cannot_speak_with_a_member_of_the_other_in_its_hosts
                 check=True, timeout=60,
             )  # fmt: skip
         first = seen.stdout.readline()
+    with promise("a container cannot send to a cluster's ports in its host's name"):
+        assert not any(f"{there.address}.{port}:" in first for port in ports), first
     assert f"{wires.address(1)}." in first
     assert f"{there.address}.{HONEST_PORT}" in first
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from meshctl.lab.host import wait_for
+from tests.support.safety import promise
 from tests.support.sockets import socket_in
 
 pytestmark = pytest.mark.long
@@ -101,9 +102,13 @@ def test_the_suggestions_allow_what_the_audit_saw_and_nothing_else(lab2, new_net
             one.json(*shlex.split(line)[1:])
         one.json("policy", "isolate", network, "--ingress", "--egress")
         assert not one.json("policy", "denied")
-        assert deliver([*(each for each in everything if each not in audited), *audited]) == expected
+        delivered = deliver([*(each for each in everything if each not in audited), *audited])
+        with promise("the policy lets no forbidden packet through"):
+            assert delivered <= expected
+        assert delivered == expected
         for sender, receiver in ((server, client), (client, server)):
             sender.send(b"?")
             assert receiver.recv(1) == b"?"
         traffic.connect(attach(two, network, "--label", "app=job"), apps[1], 80)
-        assert not traffic.arrived() - expected
+        with promise("the policy lets no forbidden packet through"):
+            assert not traffic.arrived() - expected

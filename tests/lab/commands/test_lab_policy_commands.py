@@ -9,6 +9,7 @@ from meshctl.lab.host import wait_for
 from meshd.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
 from tests.support.published import LAN_V4, asked, served
+from tests.support.safety import promise
 
 DROPPED = "TimeoutError"
 BEFORE_POLICY = "829bd4e"
@@ -27,7 +28,11 @@ def shop(lab3, overlay, attach):
 
 def call(client, address, *, passes):
     (answer,) = asked(client.ns, ("tcp", address, 80), seconds=15 if passes else 0.3)
-    assert (answer != DROPPED) == passes, answer
+    if passes:
+        assert answer != DROPPED
+    else:
+        with promise("the policy lets no forbidden packet through"):
+            assert answer == DROPPED
 
 
 def run(host, line, status=0):

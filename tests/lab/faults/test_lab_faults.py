@@ -10,6 +10,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attach, Attached, long_except, no_ping_is_lost, undisturbed
+from tests.support.safety import promise
 
 VERDICT_S = 60.0
 CUT_S = 300.0 if os.environ.get("MESHD_SOAK") else 0.0  # for so long after the verdicts
@@ -104,7 +105,8 @@ def test_a_partition_heals_by_itself_and_what_both_sides_made_is_merged(
         wait_for(
             "all have the same state", 25, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1
         )
-    assert set(here.ips) & set(there.ips) == set()
+    with promise("no address is given twice"):
+        assert set(here.ips) & set(there.ips) == set()
     no_ping_is_lost([(here, there), (there, here)])
     for name in ("made-by-two", "made-by-one"):
         second.json("network", "rm", name)

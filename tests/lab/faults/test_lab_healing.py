@@ -13,6 +13,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attach, Attached, NewNetwork, lose_state
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -57,6 +58,8 @@ def test_a_host_whose_journal_is_gone_learns_it_again_and_only_then_gives_addres
         second.start()
         ns = lab3.container("early")
         refused = second.meshctl("attach", "bridge", "--netns", f"/run/netns/{ns}")
+        with promise("a host that has lost its state gives no address"):
+            assert refused.returncode
         assert "its state was lost" in refused.stderr
     second.wait_alive(3)
     second.wait_network(overlay)
@@ -70,7 +73,8 @@ def test_a_host_whose_journal_is_gone_learns_it_again_and_only_then_gives_addres
         ),
     )
     again = attach(second, overlay)
-    assert not {ip for one in before for ip in one.ips} & set(again.ips)
+    with promise("no address is given twice"):
+        assert not {ip for one in before for ip in one.ips} & set(again.ips)
     equal(lab3)
 
 

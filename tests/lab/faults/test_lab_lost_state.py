@@ -25,6 +25,7 @@ from tests.lab.labtools import (
     released_package,
     undisturbed,
 )
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -202,7 +203,8 @@ def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_i
         assert "(10.1.0.0/24), whose name was lost: to restore" in refused.stderr
         host.json(*blue)
         new = attached(lab, host, "blue", "new")
-        assert len({web.v4, db.v4, new.v4}) == 3
+        with promise("no address is given twice"):
+            assert len({web.v4, db.v4, new.v4}) == 3
         no_ping_is_lost([(new, web)])
     wires.ip("netns", "del", web.ns)
     attached(lab, host, "blue", "next", "--publish", "8080:80")

@@ -13,6 +13,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab import outsider
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -88,9 +89,10 @@ def test_what_was_recorded_is_refused_by_the_same_host_by_another_and_after_a_re
     wait_for("they agree", SETTLE_S, lambda: agree(lab))
     outside(lab, send=[[1, frame] for frame in to_first])
     wait_for("they still agree", SETTLE_S, lambda: agree(lab))
-    assert {each["name"] for host in lab.hosts for each in host.get("networks")}.isdisjoint(
-        {f"n{n}" for n in range(5)}
-    )
+    with promise("a replayed datagram changes nothing"):
+        assert {each["name"] for host in lab.hosts for each in host.get("networks")}.isdisjoint(
+            {f"n{n}" for n in range(5)}
+        )
     assert troubles(lab) == [], digest
 
 

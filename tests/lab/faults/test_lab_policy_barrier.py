@@ -16,6 +16,7 @@ from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.lab.labtools import released_package
 from tests.support.lab_services import set_br_netfilter
+from tests.support.safety import promise
 from tests.support.sockets import Server, ask, socket_in
 
 pytestmark = pytest.mark.long
@@ -167,7 +168,8 @@ def test_no_forbidden_packet_arrives_during_flushes(lab2, make_site, flushes, br
         host.start()
         host.wait_in_sync()
         assert site.works()
-    assert not arrived
+    with promise("the policy lets no forbidden packet through"):
+        assert not arrived
 
 
 def test_without_the_filters_the_same_packets_do_arrive(lab2, make_site):
@@ -201,7 +203,8 @@ def test_an_endpoint_cannot_escape_with_another_mac(lab2, make_site):
     with flooding([(site.job.ns, site.near.ns, site.near.v4)]) as arrived:
         assert reaches(site.far, site.near)
     site.one.start()
-    assert not arrived
+    with promise("the policy lets no forbidden packet through"):
+        assert not arrived
 
 
 def test_the_filters_end_with_the_isolation_and_audit_mode_has_none(lab2, make_site):
@@ -239,7 +242,8 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
         assert reaches(site.far, site.near)
         site.one.start()
         site.one.wait_in_sync()
-    assert not arrived
+    with promise("the policy lets no forbidden packet through"):
+        assert not arrived
     assert "meshd_handover" not in site.one.run("nft", "list", "tables").stdout
 
 
@@ -256,7 +260,8 @@ def test_a_rollback_keeps_the_allowed_traffic_and_the_manuals_step_removes_the_b
             assert site.works()
             assert host.run("sh", "-ec", step).returncode == 0
             assert site.works()
-        assert not arrived
+        with promise("the policy lets no forbidden packet through"):
+            assert not arrived
         assert not filters(host)
         flush(host)
         wait_for("the rules to return", 60, lambda: has_table(host))

@@ -1,5 +1,6 @@
 """An isolated endpoint stays closed whatever happens to the daemon, and whichever way a packet takes."""
 
+import select
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -8,7 +9,9 @@ import pytest
 from meshctl.client import Client
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import long_except, lose_state
+from tests.support.acceleration import is_silent
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, set_br_netfilter, site_in
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, socket_in
 
 TABLE = ("bridge", "meshd_policy")
@@ -76,8 +79,8 @@ def nothing_gets_through(source, destination, ip):
         finally:
             stop.set()
             thread.join()
-        with pytest.raises(BlockingIOError):
-            receiver.recv(1)
+        with promise("the policy lets no forbidden packet through"):
+            assert not select.select([receiver], [], [], 0)[0], receiver.recvfrom(1)
 
 
 def test_a_new_container_is_closed_from_before_its_attach_until_after_its_detach(lab3, shop):
@@ -118,12 +121,12 @@ def test_rules_hold_while_the_daemon_is_away_or_loses_its_state_and_return_after
         assert "counter" not in two.run("nft", "list", "chain", *TABLE, "m_stray").stdout
     assert two.run("nft", "flush", "ruleset").returncode == 0
     two.wait_in_sync()
-    assert is_dropped(cache.ns, db.v4)
+    with promise("the policy lets no forbidden packet through"):
+        assert is_dropped(cache.ns, db.v4)
     assert exchange(connection)[0] == db.name
     shop.remove(rule)
-    connection.settimeout(SILENCE_S)
-    with pytest.raises(TimeoutError):
-        exchange(connection)
+    with promise("the policy lets no forbidden packet through"):
+        assert is_silent(connection)
 
 
 @pytest.mark.parametrize("br_netfilter", long_except([False, True], True))
@@ -143,12 +146,15 @@ def test_rules_hold_through_services_and_published_ports(lab3, shop, attach, br_
     for web, cache in callers:
         assert all(reaches(web.ns, ip, 80) for ip in addresses)
         assert reaches(web.ns, db.v4)
-        assert is_dropped(cache.ns, addresses[0], 80)
-    assert is_dropped(db.ns, addresses[0], 80)
+        with promise("the policy lets no forbidden packet through"):
+            assert is_dropped(cache.ns, addresses[0], 80)
+    with promise("the policy lets no forbidden packet through"):
+        assert is_dropped(db.ns, addresses[0], 80)
     shop.allow("app=db", "store", ("80", "80/udp"))
     assert reaches(db.ns, addresses[0], 80)
     entries = ((one.address, 8080), (two.address, 8080), (two.address, 9090))
-    assert all(is_dropped(three.ns, *entry) for entry in entries)
+    with promise("the policy lets no forbidden packet through"):
+        assert all(is_dropped(three.ns, *entry) for entry in entries)
     shop.allow("outside", "app=db")
     assert all(reaches(three.ns, *entry) for entry in entries)
 

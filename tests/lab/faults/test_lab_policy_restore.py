@@ -7,6 +7,7 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import lose_state, put_back
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -42,7 +43,8 @@ def test_a_rule_that_was_removed_after_the_backup_stays_removed(lab2, new_networ
         host.json("policy", "rm", rule["entries"][0]["id"])
         other.stop()
         restore(host, backup)
-        assert is_dropped(cache, db)
+        with promise("the policy lets no forbidden packet through"):
+            assert is_dropped(cache, db)
         assert reaches(web, db)
         assert [each["from"] for each in host.get("policy", network=network)] == [None, web.name]
         other.start()
@@ -67,9 +69,11 @@ def test_an_isolation_that_is_newer_than_the_backup_stays_in_force(
         for _ in range(2):
             wait_for("the alarm", 60, lambda: "policy records" in str(host.status()))
             host.wait_in_sync()
-            assert is_dropped(cache, db)
+            with promise("the policy lets no forbidden packet through"):
+                assert is_dropped(cache, db)
             host.stop()
             host.start()
         host.json("policy", "isolate", network)
         wait_for("the alarm to end", 60, lambda: "policy records" not in str(host.status()))
-        assert is_dropped(cache, db)
+        with promise("the policy lets no forbidden packet through"):
+            assert is_dropped(cache, db)

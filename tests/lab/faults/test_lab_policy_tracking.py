@@ -8,6 +8,7 @@ from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import released_package
 from tests.support.lab_services import PROTOCOLS, set_br_netfilter, site_in
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
@@ -51,6 +52,14 @@ def is_silent(connection):
     return False
 
 
+def refusal(*call):
+    """Make a forbidden request, and return the name of its error."""
+    answer = ask(*call)
+    with promise("the policy lets no forbidden packet through"):
+        assert isinstance(answer, str), answer
+    return answer
+
+
 @pytest.mark.parametrize("br_netfilter", [False, True])
 def test_a_caller_of_a_published_port_is_judged_as_itself(lab2, overlay, serving, stack, br_netfilter):
     host = lab2.hosts[0]
@@ -67,21 +76,24 @@ def test_a_caller_of_a_published_port_is_judged_as_itself(lab2, overlay, serving
     allow(lab2, overlay, "host", "db")
     policy(lab2, "isolate", overlay, "--ingress")
     assert all(exchange(each, 3000)[0] == "db" for each in older["web"])
-    assert all(map(is_silent, older["cache"]))
+    with promise("the policy lets no forbidden packet through"):
+        assert all(map(is_silent, older["cache"]))
     for protocol in PROTOCOLS:
         assert ask(web.ns, *address, protocol)[0] == "db"
         assert ask(host.ns, db.v4, 8000, protocol)[0] == "db"
         for caller in (cache, db):
-            assert ask(caller.ns, *address, protocol, seconds=SILENCE_S) == "TimeoutError"
+            with promise("the policy lets no forbidden packet through"):
+                assert ask(caller.ns, *address, protocol, seconds=SILENCE_S) == "TimeoutError"
     assert {each["from"] for each in policy(lab2, "denied")} == {"cache", "db"}
     host.stop()
     assert ask(web.ns, *address)[0] == "db"
-    assert ask(cache.ns, *address, seconds=SILENCE_S) == "TimeoutError"
+    with promise("the policy lets no forbidden packet through"):
+        assert ask(cache.ns, *address, seconds=SILENCE_S) == "TimeoutError"
     host.start()
     allow(lab2, overlay, "db", "db")
     policy(lab2, "isolate", overlay, "--reject")
     for protocol in PROTOCOLS:
-        assert ask(cache.ns, *address, protocol) == "ConnectionRefusedError"
+        assert refusal(cache.ns, *address, protocol) == "ConnectionRefusedError"
         assert ask(db.ns, *address, protocol)[0] == "db"
 
 
@@ -104,12 +116,13 @@ def test_connections_to_a_service_follow_the_policy(
     policy(lab2, "isolate", network, "--ingress", "--egress")
     assert all(map(exchange, older))
     policy(lab2, "rm", rule)
-    assert all(map(is_silent, older))
+    with promise("the policy lets no forbidden packet through"):
+        assert all(map(is_silent, older))
     policy(lab2, "isolate", network, "--ingress", "--egress", "--reject")
-    assert {ask(caller.ns, *way) for caller in callers for way in ways} == {"ConnectionRefusedError"}
+    assert {refusal(caller.ns, *way) for caller in callers for way in ways} == {"ConnectionRefusedError"}
     egress = next(each for each in policy(lab2, "ls") if each["direction"] == "egress")
     policy(lab2, "rm", egress["id"])
-    assert {ask(caller.ns, *way) for caller in callers[1:] for way in ways} == {"ConnectionRefusedError"}
+    assert {refusal(caller.ns, *way) for caller in callers[1:] for way in ways} == {"ConnectionRefusedError"}
 
 
 @pytest.mark.parametrize("br_netfilter", [False, True])
@@ -149,7 +162,8 @@ def test_connections_survive_a_flush_whether_the_daemon_runs_or_not(lab2, overla
         host.wait_in_sync()
         assert all(map(exchange, served + opened))
     policy(lab2, "rm", rule)
-    assert all(map(is_silent, served))
+    with promise("the policy lets no forbidden packet through"):
+        assert all(map(is_silent, served))
     assert all(map(exchange, opened))
 
 
@@ -159,21 +173,22 @@ def test_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, serving, s
     address = served[0].getpeername()[0]
     policy(lab2, "isolate", overlay, "--select", "db", "--reject")
     cache = serving(lab2.hosts[0], "cache")
-    assert ask(cache.ns, address, 8000) == "ConnectionRefusedError"
+    assert refusal(cache.ns, address, 8000) == "ConnectionRefusedError"
     with released_package(lab2, BEFORE_TRACKING) as old:
         host.stop()
         host.start(old)
         try:
             host.wait_in_sync()
             assert all(map(exchange, served + opened))
-            assert ask(cache.ns, address, 8000, seconds=SILENCE_S) == "TimeoutError"
+            with promise("the policy lets no forbidden packet through"):
+                assert ask(cache.ns, address, 8000, seconds=SILENCE_S) == "TimeoutError"
         finally:
             host.stop()
             (host.dir / "run" / "connections").unlink()  # as if this version had never run
             host.start()
     host.wait_in_sync()
     assert all(map(exchange, served + opened))
-    assert ask(cache.ns, address, 8000) == "ConnectionRefusedError"
+    assert refusal(cache.ns, address, 8000) == "ConnectionRefusedError"
     policy(lab2, "rm", rule)
     with pytest.raises(ConnectionResetError):
         exchange(served[0])
@@ -207,8 +222,12 @@ def test_policy_holds_on_an_encrypted_network(lab2, tunnels, new_network, servin
     rule, served, opened = unusual_connections(lab2, network, serving, stack)
     address = served[0].getpeername()[0]
     assert all(exchange(each, 5000) for each in served + opened)
-    assert ask(cache.ns, address, HIGH, seconds=SILENCE_S) == "TimeoutError"
+    with promise("the policy lets no forbidden packet through"):
+        assert ask(cache.ns, address, HIGH, seconds=SILENCE_S) == "TimeoutError"
     policy(lab2, "rm", rule)
-    assert all(map(is_silent, served))
+    with promise("the policy lets no forbidden packet through"):
+        assert all(map(is_silent, served))
     policy(lab2, "isolate", network, "--select", "db", "--reject")
-    assert {ask(cache.ns, address, HIGH, protocol) for protocol in PROTOCOLS} == {"ConnectionRefusedError"}
+    assert {refusal(cache.ns, address, HIGH, protocol) for protocol in PROTOCOLS} == {
+        "ConnectionRefusedError"
+    }

@@ -24,6 +24,7 @@ from meshctl.errors import CommandError
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.support.faults import FAULTS, dropping
+from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect
 
 ROUNDS = int(os.environ.get("MESHD_SOAK_ROUNDS", "100" if os.environ.get("MESHD_SOAK") == "1" else "5"))
@@ -193,7 +194,8 @@ def never_reached(caller: Container, vault: Container):
         finally:
             over.set()
         calling.result()
-    assert not passed, "the policy failed open"
+    with promise("the policy lets no forbidden packet through"):
+        assert not passed, "the policy failed open"
 
 
 class Run:

@@ -19,6 +19,7 @@ from meshd.cni.records import QUEUE
 from tests.lab.cnitools import REFERENCE, CniError, Runtime
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 from tests.support.published import LAN_V4, V4, asked, served
+from tests.support.safety import promise
 
 SETTLE_S = 25.0
 NewRuntime = Callable[..., Runtime]
@@ -108,7 +109,9 @@ def test_many_adds_and_dels_at_once_all_work_and_leave_nothing(lab2: Lab, runtim
     results = runtime.at_once(*((runtime.add, f"c{n}", path) for n, path in enumerate(spaces)))
     assert [one for one in results if isinstance(one, CniError)] == []
     given = [one["address"] for result in results for one in result["ips"]]
-    assert len(set(given)) == len(given) == 24
+    with promise("no address is given twice"):
+        assert len(set(given)) == len(given)
+    assert len(given) == 24
     assert runtime.at_once(*((runtime.delete, f"c{n}") for n in range(12))) == [None] * 12
     assert endpoints(runtime.host, runtime.name) == []
 
@@ -125,6 +128,7 @@ def test_a_del_and_an_add_for_the_same_interface_follow_each_other_at_once(
     runtime.check("c1")
 
 
+@pytest.mark.long
 def test_a_del_while_the_daemon_is_down_is_done_when_it_is_back(lab2: Lab, runtime: Runtime) -> None:
     ns = lab2.container("down")
     runtime.add("c1", f"/run/netns/{ns}")

@@ -12,6 +12,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attach, NewNetwork, no_ping_is_lost, undisturbed
 from tests.support.lab_engine import Engine
+from tests.support.safety import promise
 
 NewEngine = Callable[..., Engine]
 
@@ -72,7 +73,8 @@ def test_a_daemon_that_was_killed_knows_docker_networks_and_endpoints_again(
         one.kill()
         one.start()
         third = engine.run()
-    assert third.address != first.address
+    with promise("no address is given twice"):
+        assert third.address != first.address
     two.wait_rows(third.attached.mac)
     no_ping_is_lost([(third.attached, pair[1])])
     for container in (first, second, third):

@@ -3,6 +3,7 @@
 host1 runs the pods ``client`` and ``near``, and host2 runs ``far``, which is the NodePort's backend.
 """
 
+import errno
 import socket
 import subprocess
 
@@ -11,6 +12,7 @@ import pytest
 from meshctl.lab import wires
 from meshd.kernel.host import brnetfilter
 from tests.lab.podtools import NODE_PORT, PORT, open_socket, passes, pod_network, settle
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")]
 
@@ -53,22 +55,24 @@ def through_services(client, *servers):
 def test_a_cluster_ip_is_judged_by_its_backend(lab2, pods, policy):
     client, near, far = pods.values()
     policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress")
-    assert through_services(client, far) == {False}
+    with promise("the policy lets no forbidden packet through"):
+        assert through_services(client, far) == {False}
     assert {each["to"] for each in lab2.hosts[0].get("policy", "denied")["flows"]} == {"far.shop.pod"}
     policy("allow", "--from", "client.shop.pod", "--to", "io.kubernetes.pod.namespace=shop")
     assert through_services(client, near, far, client) == {True}
-    assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM)
+    with promise("the policy lets no forbidden packet through"):
+        assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM)
 
 
 @pytest.mark.parametrize("allowed", [NODE_SERVICE, wires.address(2, 4)])
 def test_a_service_with_a_backend_on_a_node_needs_a_rule_for_either_address(lab2, pods, policy, allowed):
     policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress", "--reject")
     for ip in (NODE_SERVICE, wires.address(1, 4)):
-        with (
-            open_socket(pods["client"].ns, ip, socket.SOCK_STREAM) as sock,
-            pytest.raises(ConnectionRefusedError),
-        ):
-            sock.connect((ip, PORT))
+        with open_socket(pods["client"].ns, ip, socket.SOCK_STREAM) as sock:
+            error = sock.connect_ex((ip, PORT))
+        with promise("the policy lets no forbidden packet through"):
+            assert error
+        assert error == errno.ECONNREFUSED
     policy("allow", "--from", "client.shop.pod", "--to", allowed)
     assert all(passes(pods["client"].ns, NODE_SERVICE, lab2.hosts[1].ns, kind=kind) for kind in KINDS)
 
@@ -79,7 +83,8 @@ def test_the_clients_of_a_node_port_count_as_outside_and_not_as_hosts(lab2, pods
     policy("isolate", "--select", "far.shop.pod", "--ingress", "--egress")
     policy("allow", "--from", "host", "--to", "*")
     assert all(passes(host.ns, ip, far.ns) for host in lab2.hosts for ip in (*far.ips, *far.service_ips))
-    assert not any(passes(lab2.lan, ip, far.ns, via=NODE_PORT) for ip in entries)
+    with promise("the policy lets no forbidden packet through"):
+        assert not any(passes(lab2.lan, ip, far.ns, via=NODE_PORT) for ip in entries)
     assert {
         each["from_selector"]
         for each in lab2.hosts[0].get("policy", "denied")["flows"]

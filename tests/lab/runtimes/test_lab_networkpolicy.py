@@ -5,6 +5,7 @@ host1 runs the pods ``client`` and ``near``, and host2 runs ``far``.
 
 import contextlib
 import itertools
+import select
 import socket
 import subprocess
 
@@ -22,6 +23,7 @@ from meshd.plan.names import NAME_SERVERS
 from tests.lab.cnitools import CniError, Runtime
 from tests.lab.labtools import long_except, lose_state
 from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, passes, pod_network, settle
+from tests.support.safety import promise
 from tests.support.watcher import FakeWatcher
 
 pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
@@ -126,11 +128,14 @@ def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_
     server, client = Policy(only("client"), ()), Policy((), only("near", "far"))
     site.enforce(client=client, near=server, far=server)
     assert verdicts() == {True}
-    assert not site.reaches("far", "client", family, kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("far", "client", family, kind=UDP)
     site.enforce(client=CLOSED, near=server, far=server)
-    assert verdicts() == {False}
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert verdicts() == {False}
     site.enforce(client=client, near=CLOSED, far=CLOSED)
-    assert verdicts() == {False}
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert verdicts() == {False}
 
 
 @pytest.mark.long
@@ -144,12 +149,15 @@ def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
     )
     site.enforce(far=Policy(ingress), client=Policy(egress=egress))
     assert site.reaches("client", "far", family), client
-    assert not site.reaches("near", "far", family)
-    assert not site.reaches("client", "far", 1 - family)
-    assert not site.reaches("client", "far", family, kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("near", "far", family)
+        assert not site.reaches("client", "far", 1 - family)
+        assert not site.reaches("client", "far", family, kind=UDP)
     ports = [
         port for port in (999, 1000, 1500, 1900, 1901) if site.reaches("client", "far", family, port, UDP)
     ]
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not {999, 1901} & {*ports}
     assert ports == [1000, 1500, 1900]
 
 
@@ -161,11 +169,14 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
     for ips in (far.ips, far.service_ips):
         assert passes(two.ns, ips[family], far.ns)
     assert site.reaches("far", "far", family, service=True)
-    assert not passes(one.ns, far.ips[family], far.ns)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(one.ns, far.ips[family], far.ns)
     entry = wires.address(two.number, 6 if family else 4)
-    assert not passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
     for ip in (entry, own_ips(two)[family]):
-        assert not passes(far.ns, ip, two.ns, kind=UDP)
+        with promise("NetworkPolicy lets no forbidden packet through"):
+            assert not passes(far.ns, ip, two.ns, kind=UDP)
     site.enforce(
         far=Policy(only(blocks=(Block(entry + ("/64" if family else "/24")),)), only(blocks=ANYWHERE))
     )
@@ -183,9 +194,11 @@ def test_link_local_addresses_do_not_get_around_a_policy(site):
     site.enforce()
     assert reaches()
     site.enforce(near=Policy(ingress=()))
-    assert not reaches()
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not reaches()
     site.enforce(client=Policy(egress=()))
-    assert not reaches()
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not reaches()
 
 
 @pytest.mark.long
@@ -199,7 +212,8 @@ def test_dns_queries_to_meshd_need_a_rule_too(site):
         return False
 
     site.enforce(client=CLOSED)
-    assert not answered()
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not answered()
     site.enforce(client=Policy((), only(blocks=ANYWHERE, ports=(Port("UDP", 53, 53),))))
     wait_for("an answer arrives", SETTLE_S, answered)
 
@@ -215,9 +229,8 @@ def test_a_connection_ends_when_its_client_leaves_the_group(site):
         site.publish(peers={"client.shop.pod": None})
         for sender, receiver, to in ((server, caller, address), (caller, server, (far.ips[0], PORT))):
             sender.sendto(b"!", to)
-            receiver.settimeout(0.2)
-            with pytest.raises(TimeoutError):
-                receiver.recv(9)
+            with promise("NetworkPolicy lets no forbidden packet through"):
+                assert not select.select([receiver], [], [], 0.2)[0]
 
 
 def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(site):
@@ -229,7 +242,8 @@ def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(si
         peers={"job.shop.pod": PeerPod("first", ("job",))},
     )
     far, job = site.pods["far"], add_pod(site.lab, one, "job", 7, uid="first")
-    assert not passes(site.pods["near"].ns, job.ips[0], job.ns, kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(site.pods["near"].ns, job.ips[0], job.ns, kind=UDP)
     assert endpoint(one, "job")["labels"]["app"] == "batch"
     wait_for("the pod gets through", SETTLE_S, lambda: passes(job.ns, far.ips[0], far.ns))
     Runtime(one, "pods").delete("pod7")
@@ -239,7 +253,8 @@ def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(si
     site.publish(pods={"job.shop.pod": LocalPod("second")})
     successor = add_pod(site.lab, one, "job", 9, uid="second", more=f"IP={job.ips[0]}")
     settle(site.lab)
-    assert not passes(successor.ns, far.ips[0], far.ns)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(successor.ns, far.ips[0], far.ns)
     assert passes(site.pods["near"].ns, job.ips[0], successor.ns)
     Runtime(one, "pods").delete("pod9")
 
@@ -254,11 +269,13 @@ def test_isolated_pods_stay_closed_without_their_rules_and_a_restart_needs_no_wa
     watcher.stop()
     one.kill()
     one.run("nft", command)
-    assert not site.reaches("client", "far", kind=UDP)
-    assert not site.reaches("far", "near", kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("client", "far", kind=UDP)
+        assert not site.reaches("far", "near", kind=UDP)
     one.start()
     wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
-    assert not site.reaches("client", "far", kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("client", "far", kind=UDP)
     assert state(one)["age_s"] > 0
     watcher.start()
     subprocess.run(one.argv("nft", "-f", "-"), input=proxy * ("flush" in command), text=True, check=True)
@@ -277,7 +294,8 @@ def test_the_barrier_stays_while_neither_the_saved_rules_nor_the_watcher_are_the
     one.run("nft", "delete table inet meshd_podpolicy; delete table bridge meshd_podpolicy")
     reached = site.reaches("client", "near", kind=UDP)
     watcher.start()
-    assert not reached
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not reached
     wait_for("the rules return", SETTLE_S, lambda: state(one)["isolated"])
 
 
@@ -288,9 +306,11 @@ def test_a_node_that_lost_its_state_keeps_its_pods_isolated(site):
     one.kill()
     lose_state(one)
     one.start()
-    assert not site.reaches("client", "near", kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("client", "near", kind=UDP)
     settle(site.lab)
-    assert not site.reaches("client", "near", kind=UDP)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not site.reaches("client", "near", kind=UDP)
     wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
 
 
