@@ -23,6 +23,7 @@ from meshctl.lab import wires
 from tests.lab.labtools import unpack_released
 from tests.support.acceleration import WITHOUT_ACCELERATION, accelerate, is_fast, is_silent, state, talk
 from tests.support.lab_services import PROTOCOLS
+from tests.support.safety import promise
 from tests.support.sockets import Server, connect
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -84,7 +85,8 @@ def test_dockers_containers_are_accelerated_until_their_label_isolates_them(engi
         one.host.json("policy", "isolate", "blue", "--select", "app=db")
         for each in kept:
             talk(each)
-        assert all(map(is_silent, cut))
+        with promise("the policy lets no forbidden packet through"):
+            assert all(map(is_silent, cut))
         assert state(two.host)["excluded"] == {"isolated": 1}
 
 

@@ -21,6 +21,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
 from meshd.plan.names import NAME_SERVERS
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -195,9 +196,10 @@ def test_containers_of_two_engines_are_on_the_lan_itself(
         assert two.pings("m2", router)
         assert two.pings("m2", one.ip("m1", yard))
         one.well("restart", "-t", "0", "m1")
-    assert "taken" in (
-        said := one.refused("run", "--rm", "--network", yard, "--ip", "192.0.2.99", IMAGE)
-    ) or ("in use" in said), said
+    with promise("no address is given twice"):
+        assert "taken" in (
+            said := one.refused("run", "--rm", "--network", yard, "--ip", "192.0.2.99", IMAGE)
+        ) or ("in use" in said), said
     one.well("rm", "-f", "m1")
     assert one.endpoints() == []
 
@@ -235,7 +237,8 @@ def test_a_fixed_address_and_its_mac_last_through_restarts(
     assert (one.ip("fixed", blue), one.networks("fixed")[blue]["MacAddress"]) == (ip, mac)
     two.host.wait_rows(mac)
     assert two.pings("peer", ip)
-    assert "in use" in two.refused("run", "--rm", "--network", blue, "--ip", ip, IMAGE, "true")
+    with promise("no address is given twice"):
+        assert "in use" in two.refused("run", "--rm", "--network", blue, "--ip", ip, IMAGE, "true")
     two.run("mac", blue, "--mac-address", "02:42:ac:11:00:99")
     assert two.networks("mac")[blue]["MacAddress"] == "02:42:ac:11:00:99"
 
@@ -263,7 +266,8 @@ def test_an_address_of_each_family_lasts_through_restarts(
             assert all(other.pings(peer, ip) for ip in ips)
         one.well("restart", "-t", "0", "web")
     one.run("any", app, *(("--ip", "172.16.238.77") if own_ipam else ()))
-    assert one.ip("any", app, 6) not in ("", "fd00:3989::10")
+    with promise("no address is given twice"):
+        assert one.ip("any", app, 6) not in ("", "fd00:3989::10")
     for engine in (one, two) if own_ipam else ():
         engine.well("rm", "-f", *engine.docker("ps", "-aq").stdout.split())
         engine.well("network", "rm", app)
@@ -287,7 +291,8 @@ def test_published_ports_and_networks_without_a_way_out(
     assert sorted(len(each) for each in ports.values()) == [1, 1]
     one.run("alone", inner)
     routes = one.well("exec", "alone", "ip", "route")
-    assert "default" not in routes
+    with promise("an internal network has no way out"):
+        assert "default" not in routes
     assert "docker_gwbridge" not in one.well("network", "ls")
     one.well("stop", "-t", "0", "web")
     one.run("web2", blue, "-p", "8080:80", command=serve)
@@ -494,7 +499,8 @@ def test_networks_of_dockers_own_are_joined_by_their_subnet(
     assert ipaddress.ip_address(three.ip("o3", "own")) in part
     one.host.wait_rows(three.networks("o3")["own"]["MacAddress"])
     assert one.pings("o1", three.ip("o3", "own"))
-    said = three.refused("run", "--rm", "--network", "own", "--ip", one.ip("o1", "own"), IMAGE, "true")
+    with promise("no address is given twice"):
+        said = three.refused("run", "--rm", "--network", "own", "--ip", one.ip("o1", "own"), IMAGE, "true")
     assert "--ipam-driver meshd" in said
     for engine, name in zip(engines, ("o1", "o2", "o3"), strict=True):
         engine.well("rm", "-f", name)
@@ -622,4 +628,5 @@ def test_many_containers_started_at_once_all_get_addresses(
         run.result()
     wait_for("all are known", SOON_S, lambda: len(engines[0].host.get("endpoints", network=blue)) == 30)
     found = engines[0].host.get("endpoints", network=blue)
-    assert len({ip for e in found for ip in e["ips"]}) == 30
+    with promise("no address is given twice"):
+        assert len({ip for e in found for ip in e["ips"]}) == 30

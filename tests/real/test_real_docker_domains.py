@@ -14,6 +14,7 @@ from meshctl.namespaces.netns import inside
 from tests.lab import dnssite
 from tests.lab.dnssite import FIRST, SECOND
 from tests.lab.outsidesite import PORT, PUBLIC, PUBLIC6, outside_of
+from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -80,11 +81,13 @@ def test_a_lookup_through_the_proxy_opens_its_addresses(world, worker, resolver,
     for number, transport in ((2, socket.SOCK_DGRAM), (3, socket.SOCK_STREAM)):
         world.zone[f"n{number}.example.com"] = [PUBLIC[number], PUBLIC6[number]]
         for kind, ip in (("A", PUBLIC[number]), ("AAAA", PUBLIC6[number])):
-            assert not first_packet_passes(world, open_socket, ip, SILENCE_S)
+            with promise("only an allowed domain's addresses are reached"):
+                assert not first_packet_passes(world, open_socket, ip, SILENCE_S)
             assert look_up(open_socket, f"n{number}.example.com", kind, transport) == [ip]
             assert first_packet_passes(world, open_socket, ip)
     look_up(open_socket, "other.test")
-    assert not first_packet_passes(world, open_socket, PUBLIC[1], SILENCE_S)
+    with promise("only an allowed domain's addresses are reached"):
+        assert not first_packet_passes(world, open_socket, PUBLIC[1], SILENCE_S)
 
 
 def test_a_containers_first_action_may_be_a_call_to_the_domain(world):
@@ -103,4 +106,5 @@ def test_a_reply_that_the_container_writes_itself_opens_nothing(world, worker):
         query, docker = own.recvfrom(512)
         own.sendto(*world.zone.replies("", query), docker)
         assert PUBLIC[0] in found.result()
-    assert not first_packet_passes(world, open_socket, PUBLIC[0], SILENCE_S)
+    with promise("only an allowed domain's addresses are reached"):
+        assert not first_packet_passes(world, open_socket, PUBLIC[0], SILENCE_S)

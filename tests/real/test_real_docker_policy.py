@@ -5,6 +5,7 @@ from realdocker import IMAGE
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -31,10 +32,14 @@ def test_a_container_is_closed_until_its_labels_have_arrived(engines):
         ]
 
     assert [each["labels_pending"] for each in host.get("endpoints")] == [True, True]
-    assert reachable() == []
+    with promise("the policy lets no forbidden packet through"):
+        assert reachable() == []
     with engine.names_are_read():
         wait_for("the labels open the container that is not isolated", SETTLE_S, reachable)
-        assert reachable() == ["cache"]
+        reached = reachable()
+        with promise("the policy lets no forbidden packet through"):
+            assert "db" not in reached
+        assert reached == ["cache"]
     engine.well("rm", "-f", "db", "cache")
 
 
@@ -68,7 +73,12 @@ def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, tu
         assert first_ping_arrives("db", "--name", "front")
         assert first_ping_arrives("db", "--network-alias", "front")
         assert first_ping_arrives("db", "--label", "meshd.service=front 80")
-        assert not first_ping_arrives("db")
-        assert not first_ping_arrives("cache", "--label", "meshd.label.app=untrusted")
-        assert not first_ping_arrives("cache", "--network-alias", "sandbox")
+        for forbidden in (
+            ("db",),
+            ("cache", "--label", "meshd.label.app=untrusted"),
+            ("cache", "--network-alias", "sandbox"),
+        ):
+            arrived = first_ping_arrives(*forbidden)
+            with promise("the policy lets no forbidden packet through"):
+                assert not arrived, forbidden
         other.well("rm", "-f", "db", "cache")

@@ -9,6 +9,7 @@ from realdocker import Engine
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshd.plan.names import NAME_SERVERS
+from tests.support.safety import promise
 
 
 def check_names_beside_a_bridge_network(engine: Engine) -> None:
@@ -38,7 +39,8 @@ def check_names_beside_a_bridge_network(engine: Engine) -> None:
     engine.well("network", "disconnect", "aaa", "plain")
     engine.run("heir", "aaa")
     assert engine.ip("heir", "aaa") == address
-    assert "bad address" in engine.refused("exec", "heir", "ping", "-c", "1", "db")
+    with promise("a container outside meshd's networks is told no name"):
+        assert "bad address" in engine.refused("exec", "heir", "ping", "-c", "1", "db")
     engine.well("rm", "-f", "plain", "heir")
     engine.well("network", "rm", "aaa", "red")
 

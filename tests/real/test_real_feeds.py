@@ -16,6 +16,7 @@ from realdocker import IMAGE, Engine, image
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 600)]
 
@@ -225,4 +226,5 @@ def test_prometheus_scrapes_the_containers_of_all_hosts(site):
 
 def test_a_container_of_dockers_own_network_is_refused(site):
     fetch = ("wget", "-qO-", "http://169.254.53.53:7954/prometheus")
-    assert "403" in site.here.refused("run", "--rm", IMAGE, *fetch)
+    with promise("only meshd's containers read the feeds"):
+        assert "403" in site.here.refused("run", "--rm", IMAGE, *fetch)

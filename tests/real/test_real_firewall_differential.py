@@ -17,6 +17,7 @@ from realdocker import image
 from meshctl.lab import wires
 from meshctl.namespaces.netns import inside
 from tests.lab.labtools import unpack_released
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -24,6 +25,7 @@ PACKAGES = ("docker.io", "ufw", "firewalld")
 VERSIONS = (4, 6)
 LAN = {version: wires.address(wires.GATEWAY_NUMBER, version) for version in VERSIONS}
 SILENCE_S = 2.5  # long enough for a second SYN; only kernels take part in a handshake
+OPENS_NOTHING = "meshd opens nothing that is closed without it"
 NETWORKS = {"far": 0, "db": 1, "private": 2, "app": 3, "web": 4}
 CGROUPS = """[Service]
 ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,rw $tree; done'
@@ -198,7 +200,10 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
             site.host.sh(f"systemctl restart systemd-sysctl; {START[firewall]}")  # as at boot
         meshed.attach_app()
         meshed.becomes(OWN, both(*OWN))
-        assert meshed.open(*OTHERS) == plain.open(*OTHERS) <= both("lan>host", "far>host")
+        found = meshed.open(*OTHERS)
+        with promise(OPENS_NOTHING):
+            assert found <= both("lan>host", "far>host")
+        assert found == plain.open(*OTHERS) <= both("lan>host", "far>host")
 
         # meshd already forwards when Docker starts. On the plain host, `app` is one of Docker's own containers.
         meshed.start_docker(archive, **CONTAINERS)
@@ -209,15 +214,21 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
         expected = plain.open(*OTHERS, *DOCKERS)
         assert {("lan>8080", 4), ("db>lan", 4)} <= expected
         assert not {("lan>db", 4), ("lan>private", 4), ("lan>far", 4)} & expected
-        assert meshed.open(*OTHERS, *DOCKERS) == expected
-        assert meshed.open(*INTO_DOCKER, "lan>app") <= plain.open(*INTO_DOCKER)
+        found = meshed.open(*OTHERS, *DOCKERS)
+        with promise(OPENS_NOTHING):
+            assert found <= expected
+            assert meshed.open(*INTO_DOCKER, "lan>app") <= plain.open(*INTO_DOCKER)
+        assert found == expected
         assert ("app>8080", 4) in meshed.open("app>8080")
         assert ask(meshed.host, "status")["health"] == []
 
         programs = ("iptables", "ip6tables") if docker >= 28 else ("iptables",)
         restrict = "".join(f"{program} -I DOCKER-USER -i eth0 -j DROP; " for program in programs)
         meshed.host.sh(restrict)
-        assert meshed.open("lan>8081") == (set() if docker >= 28 else {("lan>8081", 6)})
+        found, unrestricted = meshed.open("lan>8081"), set() if docker >= 28 else {("lan>8081", 6)}
+        with promise(OPENS_NOTHING):
+            assert found <= unrestricted
+        assert found == unrestricted
         meshed.host.sh(restrict.replace(" -I ", " -D "))
 
         # This comes last, because Docker takes a while to restore its chains after firewalld's reload.
@@ -246,7 +257,8 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(
         )
         wait_ready(host)
         wait_in_sync(host)
-        assert ("lan>db", 4) not in site.open("lan>db")
+        with promise(OPENS_NOTHING):
+            assert ("lan>db", 4) not in site.open("lan>db")
 
         holes = {("app>db", 4), ("app>private", 4), ("lan>8081", 4)}
         paths = (*INTO_DOCKER, *OWN)
@@ -255,5 +267,7 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(
             wait_ready(host)
             wait_in_sync(host)
             found = site.open(*paths)
+            with promise(OPENS_NOTHING):
+                assert found & holes <= expected
             assert (found & holes, both("app>lan") <= found) == (expected, True)
         assert "meshd" not in host.sh("iptables -S DOCKER-USER")

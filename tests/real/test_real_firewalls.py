@@ -23,6 +23,7 @@ from tests.support.lab_lanaddress import ADDRESSES, wait_for_holder
 from tests.support.lab_services import set_br_netfilter
 from tests.support.laptop import laptop_on
 from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
+from tests.support.safety import promise
 from tests.support.sockets import Server, connect
 from tests.support.uplinks import CLIENT, SECOND, second_uplink
 
@@ -164,7 +165,8 @@ def start_firewalld(site: Site, *permanent: str) -> None:
 @pytest.mark.remedy("forward-chain")
 def test_firewalld_the_printed_command_lets_containers_out_and_survives_a_reload(site: Site) -> None:
     start_firewalld(site)
-    assert not any(gets_out(site, seconds=0.5))
+    with promise("meshd opens nothing that the host's firewall forbids"):
+        assert not any(gets_out(site, seconds=0.5))
     follow_advice(site, "other firewalls")
     all_works(site)
     site.system.sh("firewall-cmd --reload")
@@ -224,7 +226,10 @@ def test_firewalld_that_does_not_own_its_table_needs_no_command(site: Site) -> N
         $policy --add-rich-rule "rule family=ipv4 destination address={LAN_V4} reject"; firewall-cmd --reload
     """)  # fmt: skip
     wait_for("an empty diff", lambda: site.host.get("diff")["in_sync"], NOTICED_S)
-    assert gets_out(site) == [False, True] * 2
+    got_out = gets_out(site)
+    with promise("meshd opens nothing that the host's firewall forbids"):
+        assert not any(got_out[::2])
+    assert got_out == [False, True] * 2
 
 
 @pytest.mark.remedy("names")
@@ -243,7 +248,8 @@ def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None
     site.host.configure(firewall={"open_forward": False})
     site.host.json("reload")
     follow_advice(site, "names")
-    assert not any(gets_out(site, seconds=0.5))
+    with promise("meshd opens nothing that the host's firewall forbids"):
+        assert not any(gets_out(site, seconds=0.5))
     site.system.sh("ufw route allow in on mo+; ufw route allow out on mo+")
     all_works(site)
 
@@ -375,10 +381,11 @@ def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site
     )
     with services(site) as far:
         all_ports_work(site, far)
-        assert (
-            asked(site.host.ns, ("tcp", LAN_V4, 80), ("tcp", site.web.v4, 80), seconds=0.5)
-            == ["TimeoutError"] * 2
-        )
+        with promise("meshd opens nothing that the host's firewall forbids"):
+            assert (
+                asked(site.host.ns, ("tcp", LAN_V4, 80), ("tcp", site.web.v4, 80), seconds=0.5)
+                == ["TimeoutError"] * 2
+            )
 
         site.system.sh("ufw route deny to any port 80")
         assert ("tcp", V4, 8082) in unanswered(site, far)

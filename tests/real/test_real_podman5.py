@@ -10,6 +10,7 @@ from runtimehost import runtime_host, wait_for_port
 
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
 
@@ -182,7 +183,8 @@ def test_policy_holds_also_after_a_reconnect_and_a_restart(lab, hosts, tunnels, 
             on(step)
             (db,), (cache,) = addresses(on, "db"), addresses(there, "cache")
             wait_for_page(there, "web", db, "db")
-            assert there.attempt(f"podman exec cache busybox timeout 1 wget -qO- {db}")[0]
-            assert on.attempt(f"podman exec db busybox timeout 1 wget -qO- {cache}")[0]
+            with promise("the policy lets no forbidden packet through"):
+                assert there.attempt(f"podman exec cache busybox timeout 1 wget -qO- {db}")[0]
+                assert on.attempt(f"podman exec db busybox timeout 1 wget -qO- {cache}")[0]
     finally:
         there("podman rm -f -t0 web cache")

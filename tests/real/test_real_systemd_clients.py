@@ -8,6 +8,7 @@ from bootedmesh import NETWORK, NEXT, UNIT_S, VERSION, Container, ask, build, fo
 
 from tests.lab.labtools import unpack_released
 from tests.support.laptop import laptop_on
+from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -56,7 +57,8 @@ def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade
 
             assert "WireGuard clients are disconnected" in install(host, old)
             wait_ready(host)
-            assert not laptop.pings(address)
+            with promise("a client that was cut off reaches no container"):
+                assert not laptop.pings(address)
             install(host, packages[VERSION])
             laptop.reaches(address)
 
@@ -67,7 +69,8 @@ def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade
             laptop.reaches(address)
 
             other.run("meshctl", "client", "rm", NETWORK, "laptop")
-            assert not laptop.pings(address)
+            with promise("a client that was cut off reaches no container"):
+                assert not laptop.pings(address)
             wait_for("the helper to exit", lambda: helper_pid(host) == 0, UNIT_S)
             assert host.sh("systemctl list-units --failed --no-legend 'meshd*'") == ""
         db.end()

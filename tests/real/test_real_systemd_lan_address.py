@@ -9,6 +9,7 @@ from bootedmesh import UNIT_S, VERSION, ask, form, wait_alive, wait_ready
 
 from meshctl.lab import wires
 from tests.support.lab_lanaddress import ADDRESSES, PORT, has
+from tests.support.safety import promise
 from tests.support.sockets import ask as request
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -47,7 +48,10 @@ def test_the_addresses_stay_at_a_restart_move_before_a_shutdown_and_go_with_a_pu
 
         # The namespace outlives the host. Its kernel would go on answering, so only a hand-over moves them.
         holder.power_off()
-        assert [(has(holder, ip), has(heir, ip)) for ip in ADDRESSES] == [(False, True)] * 2
+        held = [(has(holder, ip), has(heir, ip)) for ip in ADDRESSES]
+        with promise("no address is held twice"):
+            assert (True, True) not in held
+        assert held == [(False, True)] * 2
         events = map(json.loads, heir.sh("meshctl -o json events").splitlines())
         moves = [each["host"] for each in events if each["kind"] == "lan-address-moved"]
         assert moves == [holder.name] * 2 + [heir.name] * 2
