@@ -203,9 +203,14 @@ class History:
         self.world.boot(host, seeds=())
 
 
-@pytest.mark.seeds(3)  # every third seed has hosts of the released version
+@pytest.mark.long
+@pytest.mark.seeds(2)
 def test_addresses_are_available_and_unique_in_a_random_history(seed):
     History(seed).run(STEPS)
+
+
+def test_addresses_are_available_and_unique_beside_hosts_of_the_released_version():
+    History(3).run(STEPS)  # every third seed has such hosts
 
 
 WITHOUT = {
@@ -310,6 +315,7 @@ def test_a_rebooted_host_that_reaches_only_new_hosts_grants_nothing_even_after_a
     assert addresses.attach(new, donors=[donor]) is not None
 
 
+@pytest.mark.long
 def test_an_heir_compares_with_many_hosts_within_a_second():
     world = cluster(1, 24)
     heir, dead = world.hosts[:2]

@@ -5,6 +5,7 @@ from world import cluster, preloaded, size
 
 from meshd.model import Forgotten, Item, Kind, Version
 from meshd.swim.events import MemberFailed
+from tests.lab.labtools import long_except
 
 
 def keys(world, hosts=None):
@@ -14,7 +15,7 @@ def keys(world, hosts=None):
 
 def test_a_rotation_every_ten_seconds_fails_nobody(seed):
     world = cluster(seed, 8, loss=0.05)
-    for _ in range(size(8, soak=60)):
+    for _ in range(size(3, soak=60)):
         world.rotate(world.random.choice(world.hosts))
         world.run(10)
     assert not world.happened(MemberFailed), f"seed {seed}"
@@ -23,7 +24,7 @@ def test_a_rotation_every_ten_seconds_fails_nobody(seed):
     assert {len(host.ring.keys) for host in world.hosts} == {1}, "a former key is still read"
 
 
-@pytest.mark.parametrize("count", [40, pytest.param(size(200, soak=1000), marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [16, pytest.param(size(200, soak=1000), marks=pytest.mark.long)])
 def test_many_hosts_have_a_new_key_within_seconds(count):
     world = preloaded(1, count)
     world.run(1.1)
@@ -34,6 +35,7 @@ def test_many_hosts_have_a_new_key_within_seconds(count):
     print(f"\nrotation of {count} hosts: all send with the new key after {took:.2f} s")
 
 
+@pytest.mark.long
 def test_a_roll_too_large_for_a_datagram_spreads_with_the_new_key():
     world = preloaded(1, 40)
     world.run(1.1)
@@ -55,6 +57,7 @@ def test_a_host_that_was_off_during_many_rotations_comes_back(seed):
     world.run_until(lambda: world.all_alive() and world.converged() and len(keys(world)) == 1, 20)
 
 
+@pytest.mark.long
 def test_rotations_in_two_halves_end_in_one_key(seed):
     world = cluster(seed, 6)
     left, right = world.hosts[:3], world.hosts[3:]
@@ -69,7 +72,7 @@ def test_rotations_in_two_halves_end_in_one_key(seed):
     world.run_until(lambda: world.all_alive() and world.converged() and len(keys(world)) == 1, 60)
 
 
-@pytest.mark.parametrize("loss", [0.0, 0.1])
+@pytest.mark.parametrize("loss", long_except([0.0, 0.1], 0.1))
 def test_an_expelled_host_is_refused_by_all_within_two_seconds(seed, loss):
     world = cluster(seed, 16, loss=loss)
     thief = world.hosts[5]

@@ -16,7 +16,7 @@ def trace(world):
     return [(at, n, repr(event)) for at, n, event in world.log]
 
 
-@pytest.mark.parametrize("hosts", [30, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("hosts", [16, pytest.param(100, marks=pytest.mark.long)])
 def test_many_hosts_that_join_in_one_second_all_see_each_other(hosts):
     world = cluster(1, hosts)
     print(f"\njoin of {hosts}: settled {world.now:.2f} s after the first start, {dict(world.carried)}")
@@ -24,6 +24,7 @@ def test_many_hosts_that_join_in_one_second_all_see_each_other(hosts):
     assert world.now < 10
 
 
+@pytest.mark.long
 def test_one_seed_is_one_history(seed):
     first, second = (cluster(seed, 8, loss=0.1, duplicates=0.1) for _ in range(2))
     for world in (first, second):
@@ -34,14 +35,14 @@ def test_one_seed_is_one_history(seed):
 
 
 def test_without_loss_nobody_is_ever_suspected(seed):
-    world = cluster(seed, size(15, soak=30), clocks_off_s=5.0)
+    world = cluster(seed, size(8, soak=30), clocks_off_s=5.0)
     began = world.now
     world.run(60)
     assert not world.accused(since=began), f"seed {seed}"
 
 
 def test_under_loss_and_duplication_nobody_is_called_failed(seed):
-    world = cluster(seed, size(12, soak=20), loss=0.1, duplicates=0.1)
+    world = cluster(seed, size(8, soak=20), loss=0.1, duplicates=0.1)
     world.run(60)
     assert not world.happened(MemberFailed), f"seed {seed}"
     world.loss = world.duplicates = 0.0
@@ -49,9 +50,9 @@ def test_under_loss_and_duplication_nobody_is_called_failed(seed):
 
 
 def test_a_crash_is_known_to_all_soon():
-    world = cluster(1, size(20, soak=40))
+    world = cluster(1, size(10, soak=40))
     took = []
-    for round_ in range(size(5, soak=15)):
+    for round_ in range(size(3, soak=15)):
         victim = world.random.choice(world.hosts[1:])
         world.run(world.random.random())
         world.crash(victim)
@@ -66,6 +67,7 @@ def test_a_crash_is_known_to_all_soon():
     )
 
 
+@pytest.mark.long
 def test_a_third_of_the_hosts_crash_at_once_and_the_others_agree(seed):
     world = cluster(seed, 15, loss=0.02)
     dead = world.random.sample(world.hosts, 5)
@@ -131,7 +133,7 @@ def test_a_partition_splits_the_view_and_heals_unaided(seed):
     )
     world.write(left[1], "-left")
     world.write(right[1], "-right")
-    world.run(size(60, soak=120))
+    world.run(size(30, soak=120))
     world.heal()
     took = world.run_until(lambda: world.all_alive() and world.converged(), 30)
     print(f"\nseed {seed}: merged {took:.2f} s after the partition healed")
@@ -198,6 +200,7 @@ def test_udp_that_is_lost_one_way_between_two_hosts_is_shown_and_does_not_flap(s
     assert len(world.happened(MemberDegraded, since=began)) == 4, f"seed {seed}"
 
 
+@pytest.mark.long
 def test_ten_percent_loss_is_not_taken_for_a_blocked_port(seed):
     world = cluster(seed, 3, loss=0.1)
     world.run(200)

@@ -60,7 +60,7 @@ def test_a_server_and_two_homes_with_the_same_addresses_find_all_paths_and_stay_
     assert [host.node.swim.members[host.id].facts.hidden for host in world.hosts] == [False, True, True, True]
     assert far.node.routes.public_addresses() == ["203.0.113.2"]
     began = world.now
-    world.run(size(120, soak=600))
+    world.run(size(60, soak=600))
     assert not world.accused()
     assert not world.happened(RouteChanged, since=began + 1)
 
@@ -81,6 +81,7 @@ def test_only_a_host_that_is_needed_relays(seed):
     assert {host.node.routes.topology.relays for host in world.hosts} == {frozenset()}
 
 
+@pytest.mark.long
 def test_mappings_stay_open_in_a_cluster_whose_probes_are_rare(seed):
     world, (*_, server), (one,) = build(seed, servers=size(35, soak=60), homes=(1,))
     began = world.now

@@ -9,6 +9,7 @@ from meshd.model import Kind
 from meshd.node import Renewed
 from meshd.state.store import Store
 from meshd.swim.events import Cloned, MemberFailed
+from tests.lab.labtools import long_except
 from tests.sim.world import cluster, size
 
 NOTICED_S = 15  # two of its pings in vain, each with a stream after it
@@ -27,7 +28,7 @@ def put_back(world, host, kept):
     world._drain(host)
 
 
-@pytest.mark.parametrize("count", [2, 3, size(5, soak=8)])
+@pytest.mark.parametrize("count", long_except([2, 3, size(5, soak=8)], 3))
 def test_a_host_put_back_to_a_snapshot_takes_a_new_session_and_is_heard_again(seed, count):
     world = cluster(seed, count)
     host = world.hosts[-1]
@@ -49,7 +50,7 @@ def test_a_host_put_back_to_a_snapshot_takes_a_new_session_and_is_heard_again(se
     assert not any(m.degraded for each in world.hosts for m in each.node.swim.members.values())
 
 
-@pytest.mark.parametrize("count", [2, 3, size(5, soak=8)])
+@pytest.mark.parametrize("count", long_except([2, 3, size(5, soak=8)], 3))
 def test_a_host_whose_datagrams_the_network_drops_takes_one_new_session_in_vain(seed, count):
     world = cluster(seed, count)
     host, began = world.hosts[0], world.now

@@ -18,9 +18,13 @@ SOAK = os.environ.get("MESHD_SOAK") == "1"
 STEPS = 40
 
 
-@pytest.mark.seeds(2)
 def test_the_guarantees_hold_in_a_random_history(seed):
     Theft(seed).run(2 * STEPS if SOAK and seed % 4 < 2 else STEPS)
+
+
+@pytest.mark.long
+def test_the_guarantees_hold_in_a_second_history():
+    Theft(2).run(STEPS)
 
 
 def verified_under_the_present_key(self, item):

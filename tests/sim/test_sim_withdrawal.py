@@ -124,6 +124,7 @@ def test_a_host_that_was_off_while_the_thief_forgot_it_is_failed_again_and_not_l
     assert {str(host.node.swim.members[off.id].state) for host in honest} == {"failed"}
 
 
+@pytest.mark.long
 def test_a_host_does_not_stop_though_the_thief_has_forgotten_the_only_witness_before_a_restart(world):
     first, thief, *victims = world.hosts
     forget(world, thief, first)
@@ -155,6 +156,7 @@ def test_a_forgotten_host_stops_unless_another_forgotten_host_may_know_better(an
     assert (later.node.dismissal.record is not None) == another_was_forgotten
 
 
+@pytest.mark.long
 def test_a_host_does_not_stop_though_it_has_never_heard_of_the_expelling_host_and_cannot_learn_of_it():
     world = cluster(1, 3)
     unaware, thief, victim = world.hosts
