@@ -25,7 +25,7 @@ MS_BIND, MNT_DETACH = 0x1000, 2
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 ROOT = Path(__file__).resolve().parents[2]
 
-NETLINK_TOOLS = ("ip", "bridge", "nft", "ping")
+NETLINK_TOOLS = ("ip", "bridge", "nft", "ping", "sysctl", "tc", "ethtool", "iptables-nft", "ip6tables-nft")
 """Programs that need no private /sys, and so no `ip netns exec`, which would double their cost."""
 
 pytestmark = pytest.mark.kernel

@@ -28,7 +28,7 @@ from meshd.plan.changes.ops import (
 )
 from meshd.plan.elements import element
 from meshd.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey
-from tests.kernel.iproute2 import ip_batch
+from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
     FIREWALL,
@@ -152,6 +152,7 @@ def test_a_self_row_becomes_what_it_should_whatever_it_was(host):
 @pytest.mark.parametrize("how", [PutFdb, MoveFdb])
 def test_a_self_row_that_is_replaced_by_its_like_is_never_absent(host, how):
     (put,) = kinds(DST)
+    wait_for_address_event(host, "fd77::1")
     with host.call(lambda: host.kernel.watch(own=True)) as watch:
         assert apply(host, how(put.key, put.value)) == []
         watch._read()

@@ -29,6 +29,8 @@ from tests.kernel.layout import (
     make_pair,
     put_all,
 )
+from tests.lab.labtools import long_except
+from tests.support.safety import promise
 
 ETH_P_ALL = 3
 ADDRESSES = [("10.77.0.2/24", "fd77::2/64"), ("10.77.0.3/24", "fd77::3/64")]
@@ -206,6 +208,7 @@ def test_a_row_that_is_moved_leads_to_a_hosts_new_address_at_once(make_cluster):
     assert cluster.ping("10.77.0.3")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_host_sends_from_its_own_new_address_at_once_though_it_still_has_the_old_one(make_cluster, family):
     """The kernel keeps the route of each row, and with it the address that packets are from."""
@@ -236,7 +239,7 @@ BREAKS = {
 }
 
 
-@pytest.mark.parametrize("broken", BREAKS)
+@pytest.mark.parametrize("broken", long_except(BREAKS, "self row"))
 def test_what_is_deleted_stops_the_traffic_and_putting_it_again_mends_it(make_cluster, broken):
     cluster = make_cluster()
     assert cluster.ping("10.77.0.3")
@@ -247,6 +250,7 @@ def test_what_is_deleted_stops_the_traffic_and_putting_it_again_mends_it(make_cl
     assert cluster.ping("fd77::3")
 
 
+@pytest.mark.long
 def test_putting_everything_again_loses_no_packet(make_cluster):
     cluster = make_cluster()
 
@@ -291,4 +295,5 @@ def test_a_third_container_sees_none_of_the_others_frames(make_cluster, make_net
     assert before >= 6
     assert cluster.ping("10.77.0.3", count=20)
     assert cluster.ping("10.77.0.2", start=1, count=20)
-    assert received() - before < 10
+    with promise("a container sees no frames of others"):
+        assert received() - before < 10

@@ -16,6 +16,7 @@ from meshd.model import Endpoint, Network
 from meshd.plan import firewall
 from tests.kernel import handmade as frames
 from tests.kernel.onehost import WAIT_S, token
+from tests.support.safety import promise
 
 NETWORKS = {
     "blue": {},
@@ -201,7 +202,10 @@ def test_a_packet_gets_only_where_its_networks_allow_and_with_the_right_source(m
     ways = WAYS | (LOOPBACK if family == 4 else {})
     with contextlib.ExitStack() as stack:
         router = Router(host, far, family, stack)
-        assert far.call(lambda: {way: router.outcome(*router.send(way)) for way in ways}) == ways
+        found = far.call(lambda: {way: router.outcome(*router.send(way)) for way in ways})
+        with promise("networks are isolated"):
+            assert not [way for way in ways if ways[way] == "dropped" != found[way]]
+        assert found == ways
         assert far.call(router.from_host, router.texts["lan1"], 8001) == "lan1 blue2:80"
         assert far.call(router.from_host, router.texts["blue1"], 80) == "taken"
         loopback, outcome = ("127.0.0.1", "blue1 blue2:80") if family == 4 else ("::1", "taken")

@@ -27,9 +27,18 @@ from tests.kernel.acceleration.overlay import (
 )
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import VNI, ip
+from tests.support.safety import promise
 
-LONG_WIRES = ("offloads", "offloads without br_netfilter", "no-offloads", "router", "virtio_net", "e1000")
-WIRES = ["gro", "checksum-complete", *(pytest.param(wire, marks=pytest.mark.long) for wire in LONG_WIRES)]
+LONG_WIRES = (
+    "checksum-complete",
+    "offloads",
+    "offloads without br_netfilter",
+    "no-offloads",
+    "router",
+    "virtio_net",
+    "e1000",
+)
+WIRES = ["gro", *(pytest.param(wire, marks=pytest.mark.long) for wire in LONG_WIRES)]
 
 pytestmark = pytest.mark.parametrize("version", [4, 6])
 on_ipv4_wires = pytest.mark.parametrize("overlay", WIRES, indirect=True)
@@ -97,6 +106,9 @@ def compare_cases(overlay, sender, receiver, version, cases, host, fast_paths):
                         overlay.settle(receiver)
                 frames = frames_at(tap)
                 seen[name] = (frames if case.same_frames else [], crafted.waiting(listener))
+                if case.delivered is False:
+                    with promise("a forged or invalid packet is dropped"):
+                        assert not seen[name][1], name
                 if any(counted[path] for path in fast_paths):
                     fast.add(name)
         return seen
@@ -209,7 +221,8 @@ def test_frames_from_a_container(overlay, version, to):
         cases = container_cases(overlay, receiver, version)
         seen = compare_cases(overlay, sender, receiver, version, cases, overlay.first, FAST)
     assert len(seen["TCP of 1"][0]) == REPEATS
-    assert not seen["another container's MAC and address"][0]
+    with promise("a forged or invalid packet is dropped"):
+        assert not seen["another container's MAC and address"][0]
 
 
 def underlay_cases(overlay, version):

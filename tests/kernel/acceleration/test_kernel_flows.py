@@ -18,6 +18,7 @@ from tests.kernel.acceleration.crafted import Tap
 from tests.kernel.acceleration.overlay import FAST, NIC, PORT, VXLAN_PORT, read_exactly, sysctl
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import NETWORK, VNI, WAIT_S, ip
+from tests.support.safety import promise
 
 both_families = pytest.mark.parametrize("version", [4, 6])
 both_protocols = pytest.mark.parametrize("kind", [SOCK_STREAM, SOCK_DGRAM], ids=["tcp", "udp"])
@@ -271,7 +272,8 @@ def test_a_flow_that_is_already_accelerated_cannot_be_forged(overlay, version, f
         with Tap(*where) as tap:
             tap.send(datagram)
         overlay.settle()
-        assert crafted.waiting(far) == []
+        with promise("a frame with a forged source is dropped"):
+            assert crafted.waiting(far) == []
 
 
 def tunnel_packets(overlay, version, flows):
@@ -328,7 +330,8 @@ def test_packets_obey_routing_rules_for_the_vxlan_port(overlay):
         finally:
             ip_batch(first.netns, "rule del pref 9")
         overlay.settle()
-        assert crafted.waiting(server) == []
+        with promise("accelerated packets obey routing rules"):
+            assert crafted.waiting(server) == []
     assert not counted["encapsulated"]
 
 

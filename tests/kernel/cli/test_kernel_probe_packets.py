@@ -60,6 +60,7 @@ def test_lost_pings_are_counted(netns):
     assert (found["answer"], found["full"], found["lost"]) == ("answered", True, probe.SERIES // 4)
 
 
+@pytest.mark.long
 def test_a_server_that_answers_no_ping_says_nothing_of_large_packets(netns, server):
     netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
     assert netns.call(probe.try_path, HERE, THERE, 80, 1400) == {"answer": "answered", "full": None}

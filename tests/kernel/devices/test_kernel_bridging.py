@@ -19,6 +19,7 @@ from meshd.plan import names
 from meshd.plan.changes.ops import PutLink
 from meshd.plan.host.bridges import Move, lan_link
 from meshd.plan.host.ownaddress import AddressCriteria
+from tests.lab.labtools import long_except
 
 MARK, BRIDGE_ID = "0badcafe", bytes(range(16))
 OWN_MAC = names.lan_bridge_mac(BRIDGE_ID)
@@ -232,7 +233,7 @@ class Refusing:
         return self._link.transact(messages)
 
 
-@pytest.mark.parametrize("number", [0, 1, 2, 12, 20, 30, -1])
+@pytest.mark.parametrize("number", long_except([0, 1, 2, 12, 20, 30, -1], 1, 20, -1))
 def test_a_move_that_fails_anywhere_is_undone_whole(host, number):
     before = host.give().on("eth0", link_local=True)
     others = host.on("eth1")

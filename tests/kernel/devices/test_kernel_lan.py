@@ -17,6 +17,7 @@ from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelLink, DelRoute, PutAddr, PutLink, PutRoute, RemakeLink, RenameLink
 from meshd.plan.objects import Addr, Dump, Kernel, Link, Route, container_device
 from tests.kernel.iproute2 import ip_batch
+from tests.support.safety import promise
 
 MARK, NETWORK = "0badcafe", bytes(range(16))
 ENDPOINTS = [bytes([0xE0 + n]) * 16 for n in range(3)]
@@ -136,9 +137,11 @@ def test_endpoints_reach_the_lan_and_each_other_as_the_mode_says(host, mode, mee
         host.make(n, mode)
         containers.append(host.into_container(n, f"192.0.2.{20 + n}/24"))
     assert all(pings(container, "192.0.2.9") for container in containers)
-    assert (
-        pings(containers[0], "192.0.2.21") is meet
-    )  # a veth's far end reflects nothing: vepa's pairs do not meet
+    if meet:
+        assert pings(containers[0], "192.0.2.21")
+    else:  # a veth's far end reflects nothing: vepa's pairs do not meet
+        with promise("this mode keeps endpoints apart"):
+            assert not pings(containers[0], "192.0.2.21")
 
 
 def test_a_passthru_device_has_its_parents_mac_and_is_alone(host):

@@ -11,6 +11,7 @@ from meshd.plan import barrier
 from meshd.plan.barrier import JUDGED_IN, JUDGED_OUT
 from meshd.plan.objects import Link
 from meshd.plan.rulesets import Ruleset
+from tests.support.safety import promise
 
 BRIDGE, PORT, OTHER = "mo00000001", "mh00000001", "mh00000002"
 LINKS = {BRIDGE: Link(BRIDGE, "bridge", "", 0)} | {
@@ -71,9 +72,10 @@ def test_only_judged_packets_and_neighbour_discovery_reach_an_isolated_endpoint(
     assert site.leaves(PORT, kind=IPV6, payload=icmpv6(135))
     assert site.leaves(PORT, kind=IPV6, payload=icmpv6(136))
     assert site.leaves(OTHER)
-    assert not site.leaves(PORT, mark=0x7FFFFFFF ^ JUDGED_IN)
-    assert not site.leaves(PORT, kind=IPV6, payload=icmpv6(128))
-    assert not site.leaves(PORT, kind=IPV6, payload=icmpv6(135)[:-1])
+    with promise("the barrier drops unjudged frames"):
+        assert not site.leaves(PORT, mark=0x7FFFFFFF ^ JUDGED_IN)
+        assert not site.leaves(PORT, kind=IPV6, payload=icmpv6(128))
+        assert not site.leaves(PORT, kind=IPV6, payload=icmpv6(135)[:-1])
     site.write({INGRESS: None})
     assert site.leaves(PORT)
 
@@ -88,7 +90,8 @@ def test_exactly_the_unjudged_frames_of_isolated_senders_are_dropped(site, count
     site.write(dict.fromkeys(elements, b""))
     assert site.barrier.findings(LINKS) == ([], [])
     for mac in macs:
-        assert not site.leaves(OTHER, mac, JUDGED_IN)
+        with promise("the barrier drops unjudged frames"):
+            assert not site.leaves(OTHER, mac, JUDGED_IN)
         assert site.leaves(OTHER, mac, JUDGED_OUT)
         assert site.leaves(OTHER, b"\xfe" + mac[1:])
         assert site.leaves(OTHER, mac[:5] + bytes([mac[5] ^ 1]))
@@ -101,7 +104,8 @@ def test_filters_wait_for_the_rules_that_mark_the_packets(site):
     assert site.leaves(PORT)
     assert len(site.barrier.findings(LINKS)[0]) == 1
     site.repair()
-    assert not site.leaves(PORT)
+    with promise("the barrier drops unjudged frames"):
+        assert not site.leaves(PORT)
 
 
 def test_deleted_filters_are_reported_and_restored(site):
@@ -118,8 +122,9 @@ def test_filters_without_a_record_stay_after_a_restart_until_the_host_is_in_sync
     site.write({INGRESS: b"", EGRESS: b""})
     site.restart()
     site.repair(deletions=False)
-    assert not site.leaves(PORT, mark=JUDGED_OUT)
-    assert not site.leaves(OTHER)
+    with promise("the barrier drops unjudged frames"):
+        assert not site.leaves(PORT, mark=JUDGED_OUT)
+        assert not site.leaves(OTHER)
     assert len(site.barrier.findings(LINKS)[1]) == 5
     site.repair()
     assert site.leaves(PORT)

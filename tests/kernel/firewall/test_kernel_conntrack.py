@@ -16,6 +16,7 @@ from meshd.plan import elements
 from meshd.plan.changes.stale_flows import FlowChanges, Published, after_element_changes
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
+from tests.lab.labtools import long_except
 
 WAIT_S = 60.0
 UDP = 17
@@ -104,7 +105,7 @@ WHERE = {
 
 
 @pytest.mark.parametrize("family", [4, 6])
-@pytest.mark.parametrize("how", ["everywhere", "named", "among thousands"])
+@pytest.mark.parametrize("how", long_except(["everywhere", "named", "among thousands"], "everywhere"))
 def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, family, how):
     front, (first, second) = WHERE[family]
     key = [bytes((UDP,)), (8080).to_bytes(2, "big")]

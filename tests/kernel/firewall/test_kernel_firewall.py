@@ -15,6 +15,9 @@ from meshd.plan.firewall import link_local
 from meshd.plan.objects import FdbKey
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket
+from tests.support.safety import promise
+
+FORGED = "a frame with a forged source is dropped"
 
 # --- what comes back by the port that it came from -----------------------------------------------------------------
 SOL_PACKET, PACKET_IGNORE_OUTGOING = 263, 23
@@ -168,6 +171,8 @@ def test_what_a_container_sends_in_its_own_name_passes_and_nothing_else_but_what
             for name, make in {**PASS, **DROP}.items()
         }
     excepted = {name for word in allow.split(",") for name in ALLOWED.get(word, ())}
+    with promise(FORGED):
+        assert not [name for name in DROP.keys() - excepted if came[name]]
     assert {name for name, arrived in came.items() if arrived} == {*PASS, *excepted}
 
 
@@ -216,10 +221,11 @@ def test_a_chosen_link_local_address_is_kept_from_local_and_remote_neighbours(si
         assert local(datagram(CHOSEN))
         assert remote(nd(s, theirs, 136, theirs))
         assert remote(nd(s, link_local(s.mac(3)), 136, s.v6(3)))
-        assert not remote(datagram(CHOSEN))
-        assert not remote(nd(s, s.v6(3), 136, CHOSEN))
-        assert not local(datagram(theirs))
-        assert not local(nd(s, CHOSEN, 136, theirs))
+        with promise(FORGED):
+            assert not remote(datagram(CHOSEN))
+            assert not remote(nd(s, s.v6(3), 136, CHOSEN))
+            assert not local(datagram(theirs))
+            assert not local(nd(s, CHOSEN, 136, theirs))
 
         saved = s.host.run("nft", "list", "ruleset").stdout
         s.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
@@ -250,12 +256,13 @@ def test_frames_with_our_vnis_come_from_members_only(site, family):
             return arrives(into, lambda mark: tunnelled(s, sock, vni, inner(s, mark, **more)), good)
 
         assert came(friend)
-        assert not came(stranger)
-        assert not came(friend, vni=VNI + 1)
-        assert not came(stranger, vni=VNI + 1)
-        assert not came(friend, src=b"\x02\x01\x02\x03\x04\x05")  # nobody's
-        assert not came(friend, src=s.mac(1))  # a local endpoint's
-        assert not came(friend, src=names.gateway_mac(NETWORK))
+        with promise(FORGED):
+            assert not came(stranger)
+            assert not came(friend, vni=VNI + 1)
+            assert not came(stranger, vni=VNI + 1)
+            assert not came(friend, src=b"\x02\x01\x02\x03\x04\x05")  # nobody's
+            assert not came(friend, src=s.mac(1))  # a local endpoint's
+            assert not came(friend, src=names.gateway_mac(NETWORK))
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -281,7 +288,8 @@ def test_frames_of_an_encrypted_network_come_by_the_tunnel_alone(site, family):
             tunnel.send(frames.vxlan(VNI, inner(s, mark)))
 
         assert arrives(into, good, good)
-        assert not arrives(into, lambda mark: tunnelled(s, friend, VNI, inner(s, mark)), good)
+        with promise("an encrypted network accepts no clear-text frame"):
+            assert not arrives(into, lambda mark: tunnelled(s, friend, VNI, inner(s, mark)), good)
 
 
 def test_a_container_is_no_member_even_with_a_member_s_address(site):
@@ -304,7 +312,8 @@ def test_a_container_is_no_member_even_with_a_member_s_address(site):
         def came():
             return arrives(into, injected, lambda mark: tunnelled(s, friend, VNI, inner(s, mark)))
 
-        assert not came()
+        with promise(FORGED):
+            assert not came()
         s.host.run("nft", "flush", "chain", "inet", "meshd", "m_containers")
         assert came()  # so the rule was what held it back
 
@@ -330,7 +339,7 @@ def test_other_vxlan_traffic_is_left_alone_and_our_own_machine_cannot_inject(sit
 
             s.host.call(work)
 
-        with packet_socket(s.boxes[2], "eth0") as into:
+        with packet_socket(s.boxes[2], "eth0") as into, promise(FORGED):
             assert not arrives(into, local, lambda mark: tunnelled(s, friend, VNI, inner(s, mark)))
 
 
@@ -358,7 +367,8 @@ def test_a_machine_of_the_lan_cannot_send_with_a_container_s_address(site, famil
     address = s.v4 if family == 4 else s.v6
     with packet_socket(s.lan, "u1") as out, s.host.call(listening) as into:
         came = {n: arrives(into, from_(address(n)), honest) for n in (1, 2, 3)}
-        assert came == {1: False, 2: False, 3: False}  # 3 is another host's
+        with promise(FORGED):
+            assert came == {1: False, 2: False, 3: False}  # 3 is another host's
         assert arrives(into, from_(ip("198.51.100.7" if family == 4 else "2001:db8:1::7")), honest)
         s.host.run("nft", "flush", "chain", "inet", "meshd", "m_raw")
         assert arrives(into, from_(address(1)), honest)  # so the rule was what held it back
@@ -374,10 +384,12 @@ def test_a_flush_is_undone_and_a_forgery_is_dropped_again(site):
             return arrives(into, lambda mark: out.send(send(mark)), lambda mark: out.send(honest(s, mark)))
 
         s.host.run("nft", "add table inet theirs")
-        assert not forged()
+        with promise(FORGED):
+            assert not forged()
         s.host.run("nft", "delete table bridge meshd")
         assert forged()  # so the rule was what held it back
         found = s.host.call(s.kernel.dump, MARK, want.firewall).ours
         assert s.host.call(s.kernel.apply, diff(want, found, deletions=True)) == []
-        assert not forged()
+        with promise(FORGED):
+            assert not forged()
         assert "theirs" in s.host.run("nft", "list", "tables").stdout

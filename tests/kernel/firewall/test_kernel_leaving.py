@@ -15,6 +15,7 @@ from meshd.plan.changes.diff import diff
 from meshd.plan.desired import desired
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
+from tests.support.safety import promise
 
 FAR = 1 << 30  # sequence numbers further on than any window reaches
 PORT = 7000
@@ -159,11 +160,14 @@ def test_nothing_leaves_with_a_container_s_own_address(site, family):
             "of no connection": frames.checked(ip(own), ip(there), 6, frames.tcp(5, PORT, frames.RST)),
             "not tracked": frames.checked(ip(own), ip(there), 17, frames.udp(1, 9999, b"untracked")),
         }
-        assert {name: sent(packet) for name, packet in packets.items()} == {name: [] for name in packets}
+        leaked = {name: sent(packet) for name, packet in packets.items()}
+        with promise("no packet leaves with a container's own address"):
+            assert leaked == {name: [] for name in packets}
         s.host.run("nft", "flush", "chain", "inet", "meshd", "m_leaving")
         assert {name: len(sent(packet)) for name, packet in packets.items()} == dict.fromkeys(packets, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_flow_that_began_while_the_tables_were_flushed_is_masqueraded_once_they_are_back(site, family):
     """By `systemctl restart nftables`, say. A remembered connection is asked nothing again as long as it goes on."""
@@ -242,7 +246,8 @@ def test_only_vxlan_devices_send_from_here_to_the_tunnel_s_port(site, make_netns
         assert arrives(wire, flannels, honest)
         forgers = (process, masqueraded, pretender)
         assert [leaves(sock, 8472) for sock in forgers] == [True] * 3, "any other port is open"
-        assert [leaves(sock) for sock in forgers] == [False] * 3
+        with promise("no process can send VXLAN packets as this host"):
+            assert [leaves(sock) for sock in forgers] == [False] * 3
         s.host.run("nft", "flush", "chain", "inet", "meshd", "m_leaving")
         assert [leaves(sock) for sock in forgers] == [True] * 3  # so the rule was what held them back
 
@@ -266,6 +271,7 @@ def behind_another_bridge(s, container_device):
         route add default via {net}1""")  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("how", ["routed", "bridged"])
 def test_what_other_machines_send_to_the_tunnel_s_port_by_this_host_passes(site, make_netns, family, how):

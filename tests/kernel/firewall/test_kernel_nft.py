@@ -18,6 +18,7 @@ from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
 from meshd.plan.firewall import member_elements, render, script
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal, several_buffers
+from tests.lab.labtools import long_except
 
 WAIT_S = 60.0
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -81,7 +82,7 @@ RULES_CHANGED = {
 }
 
 
-@pytest.mark.parametrize("change", RULES_CHANGED)
+@pytest.mark.parametrize("change", long_except(RULES_CHANGED, "flushed", "a rule more", "policy changed"))
 def test_any_change_of_the_rules_shows_and_is_put_right(host, change):
     host.call(host.firewall.set, TEXT, ELEMENTS)
     host.run("nft", RULES_CHANGED[change])

@@ -20,6 +20,7 @@ from meshd.policy import chains
 from meshd.services import rules
 from meshd.services.ports import hostaccess
 from meshd.services.ports.rules import Tables
+from tests.lab.labtools import long_except
 from tests.support import nfts
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -102,7 +103,6 @@ def test_all_tables_are_exact_after_nft_is_upgraded(netns, start, monkeypatch, o
     ("saver", "loader"), each_of(*zip(RELEASES, RELEASES, strict=True), (RELEASES[0], RELEASES[-1]))
 )
 @pytest.mark.long
-@pytest.mark.ci
 def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored(
     netns, start, monkeypatch, saver, loader
 ):
@@ -151,7 +151,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", long_except(FAULTS, "other key"))
 def test_elements_that_nft_stores_wrongly_are_corrected(netns, start, monkeypatch, tmp_path, fault):
     flushed, flush = [], nftelements.flush
     monkeypatch.setattr(nftelements, "flush", lambda *args: flushed.append(args) or flush(*args))

@@ -18,6 +18,7 @@ from meshd.plan.names import OWN_MARKS
 from meshd.plan.objects import Chain
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
+from tests.support.safety import promise
 
 FORWARD, INPUT = (f"type filter hook {hook} priority 0;" for hook in ("forward", "input"))
 SHUT = f"{FORWARD} policy drop;"
@@ -118,6 +119,8 @@ def test_an_output_chain_that_denies_by_default_lets_only_the_packets_of_service
     ensure(host, "output")
     marks = (0, OWN_MARKS[0] - 1, OWN_MARKS[0], 0x2000, OWN_MARKS[-1], OWN_MARKS[-1] + 1)
     sent = {(ip, mark) for ip in ("10.9.0.2", "10.9.1.2") for mark in marks if host.call(may_send, ip, mark)}
+    with promise("the host's firewall is opened only for services"):
+        assert all(ip == "10.9.0.2" and mark in OWN_MARKS for ip, mark in sent), sent
     assert sent == {("10.9.0.2", mark) for mark in marks if mark in OWN_MARKS}
     assert host.run("iptables-nft", "-S", "OUTPUT").stdout.count("-o mo+ -m mark --mark") == 2
     listed = host.run("nft", "-a", "list", "ruleset").stdout
@@ -378,6 +381,7 @@ ZONES = {
 }
 
 
+@pytest.mark.long
 def test_the_fate_of_queries_is_predicted_with_the_name_and_address_of_each_bridge(host):
     ip_batch(host, "link add mo01234567 type bridge", "address add 10.9.0.1/24 dev mo01234567")
     for rules, passes in ZONES.items():

@@ -8,6 +8,7 @@ from meshd.model import text_ip
 from meshd.plan import firewall, names, tunnel
 from meshd.plan.topology import Topology
 from meshd.relays.rules import RelayRules
+from tests.support.safety import promise
 
 RELAY, ONE, TWO = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 DEVICE, VXLAN, OTHER = names.tunnel(RELAY), 4789, 7000
@@ -83,4 +84,8 @@ def test_only_relayed_packets_pass(spaces):
     script = firewall.script(rules.text("meshd_relay"), rules.wanted(), "meshd_relay", rules.sets)
     spaces["relay"].run("nft", "-f", "-", input=script)
     for name, (*path, passes) in CASES.items():
-        assert arrives(spaces, *path, tries=100 if passes else 2) == passes, name
+        if passes:
+            assert arrives(spaces, *path, tries=100), name
+        else:
+            with promise("a relay forwards only within its prefix and its tunnel"):
+                assert not arrives(spaces, *path, tries=2), name

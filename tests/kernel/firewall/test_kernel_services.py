@@ -32,6 +32,7 @@ from meshd.services.resets import ResetConnections
 from meshd.services.table import ServiceTable
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.pathcheck import limit_of
+from tests.lab.labtools import long_except
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
@@ -98,7 +99,9 @@ def program(host, me, network, endpoints, settings):
 
 
 @pytest.mark.guest
-@pytest.mark.parametrize("kind", ["overlay", "internal", "bridge", "pooled"])
+@pytest.mark.parametrize(
+    "kind", long_except(["overlay", "internal", "bridge", "pooled"], "overlay", "internal")
+)
 def test_callers_reach_a_backend_with_their_own_address(kind):
     check_calls(kind)
 
@@ -186,6 +189,7 @@ def add_port_tables(host):
         host.write(ruleset)
 
 
+@pytest.mark.long
 @pytest.mark.guest
 def test_a_half_closed_connection_keeps_its_conntrack_entry_for_hours(lab):
     host = lab.hosts[1]
@@ -207,6 +211,7 @@ def test_a_half_closed_connection_keeps_its_conntrack_entry_for_hours(lab):
         assert min(timeouts()) > HALF_CLOSED_S / 2
 
 
+@pytest.mark.long
 @pytest.mark.guest
 def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_client(lab):
     private, entry = lab.hosts
@@ -254,6 +259,7 @@ def test_connections_to_a_backend_that_is_gone_are_reset(lab):
     assert [ask(*way)[0] for way in ways_from_second_host(lab)] == ["web"] * 4
 
 
+@pytest.mark.long
 @pytest.mark.guest
 def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
     own_ways = [(lab.hosts[1].ns, wires.address(2, version), 8080) for version in (4, 6)]

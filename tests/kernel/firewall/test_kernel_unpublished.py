@@ -15,6 +15,7 @@ from meshd.plan.changes.ops import DelElement, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.firewall import published_elements, render
 from tests.kernel.iproute2 import ip_batch
+from tests.support.safety import promise
 
 WAIT_S = 20.0
 
@@ -51,7 +52,13 @@ def tables(netns):
     return {line.split()[-1] for line in netns.run("nft", "list", "tables").stdout.splitlines()}
 
 
-@pytest.mark.parametrize(("before", "after"), [(4789, 8472), (8472, 4789), (847, 8472), (8472, 847)])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (4789, 8472),
+        *(pytest.param(*ports, marks=pytest.mark.long) for ports in ((8472, 4789), (847, 8472), (8472, 847))),
+    ],
+)
 def test_the_tables_of_a_former_vxlan_port_are_deleted_and_another_clusters_stay(netns, start, before, after):
     for port, elements in ((before, OURS), (5000, THEIRS)):
         netns.call(start(port).set, rules(port), elements)
@@ -101,5 +108,7 @@ def test_a_udp_flow_stops_reaching_the_container_when_its_port_is_unpublished(ne
         assert netns.call(kernel.apply, [*map(DelElement, going)]) == []
         client.sendto(b"after", (host, 8080))
         client.sendto(b"other port", (host, 8081))
-        assert inside.recv(99) == b"other port"
+        received = inside.recv(99)
+        with promise("an unpublished port is closed"):
+            assert received == b"other port"
         assert on_host.recv(99) == b"after"

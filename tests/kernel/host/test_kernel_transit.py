@@ -1,6 +1,5 @@
 """Forwarding that meshd turns on serves only meshd's networks, judged by real packets in both families."""
 
-import itertools
 import subprocess
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import pytest
 from meshd.kernel.namespace import Namespace
 from meshd.plan.host.forwarding import advice
 from tests.kernel.iproute2 import ip_batch
+from tests.support.safety import promise
 
 DEVICES = ("eth0", "eth1", "modem0", "mo01234567")
 FORGET = Path(__file__).parents[3] / "systemd/forget"
@@ -42,16 +42,19 @@ def host(make_netns):
         yield host
 
 
-def reached(host, version):
-    """Return the devices whose neighbours can ping the neighbour on eth0."""
-    pings = [
-        subprocess.Popen(
-            ["ip", "netns", "exec", ns.name, "ping", "-q", "-c1", "-i0.1", "-w1", address(version, 0, 2)],
-            stdout=subprocess.DEVNULL,
-        )
-        for ns in host.neighbours[1:]
-    ]
-    return list(itertools.compress(DEVICES[1:], [ping.wait() == 0 for ping in pings]))
+def assert_reached(host, version, expected):
+    """Check that exactly the neighbours on the ``expected`` devices can ping the neighbour on eth0."""
+
+    def ping(ns, limit_s):
+        command = ["ping", "-q", "-c1", "-i0.1", f"-w{limit_s}", address(version, 0, 2)]
+        return subprocess.Popen(["ip", "netns", "exec", ns.name, *command], stdout=subprocess.DEVNULL)
+
+    neighbours = zip(DEVICES[1:], host.neighbours[1:], strict=True)
+    pings = {device: ping(ns, 30 if device in expected else 1) for device, ns in neighbours}
+    reached = [device for device, each in pings.items() if each.wait() == 0]
+    with promise("the host forwards only what it may"):
+        assert set(reached) <= set(expected)
+    assert reached == expected
 
 
 def switch(host, version):
@@ -65,18 +68,20 @@ def tables(host):
 @pytest.mark.parametrize("version", VERSIONS)
 def test_only_meshds_bridges_are_forwarded_until_another_program_turns_forwarding_on(host, version):
     host.call(host.kernel.transit.enable, version)
-    assert (reached(host, version), switch(host, 10 - version)) == (["mo01234567"], "0")
+    assert_reached(host, version, ["mo01234567"])
+    assert switch(host, 10 - version) == "0"
     host.run("nft", "flush", "ruleset")
     with host.call(Namespace) as restarted:
         host.call(restarted.transit.repair)
-        assert reached(host, version) == ["mo01234567"]
+        assert_reached(host, version, ["mo01234567"])
         assert host.call(restarted.transit.findings) == ([], [])
         saved = host.run("nft", "list", "ruleset").stdout
 
         host.run("sysctl", "-qw", f"net.ipv{version}.conf.all.forwarding=1")
         assert host.call(restarted.transit.is_outdated)
         host.call(restarted.transit.repair)
-        assert (reached(host, version), tables(host)) == ([*DEVICES[1:]], "")
+        assert_reached(host, version, [*DEVICES[1:]])
+        assert tables(host) == ""
         host.run("nft", "-f", "-", input=saved)
         host.call(restarted.transit.repair)
         assert tables(host) == ""
@@ -88,7 +93,7 @@ def test_the_printed_command_turns_forwarding_back_on_only_for_meshd(host):
     host.call(host.kernel.transit.repair)
     (alarm,) = advice(host.call(host.kernel.forwarding), ["blue"], [])
     host.run("sh", "-c", alarm.remedy)
-    assert reached(host, 4) == ["mo01234567"]
+    assert_reached(host, 4, ["mo01234567"])
 
 
 def test_forwarding_stays_on_until_the_last_cluster_has_left(host):
@@ -110,7 +115,7 @@ def test_a_network_that_docker_isolates_only_for_ipv4_is_closed_to_containers_fo
             "sh", "-ec", f"{program} -A FORWARD; {program} -N {chain}; {program} -A {chain} -o eth0 -j DROP"
         )
         host.call(lambda: host.kernel.transit.repair(host.kernel.openings.unfiltered_bridges()))
-        assert reached(host, 6) == expected
+        assert_reached(host, 6, expected)
 
 
 def test_a_router_stays_a_router(host):
@@ -123,9 +128,11 @@ def test_a_router_stays_a_router(host):
     )
     for version in VERSIONS:
         host.call(host.kernel.transit.enable, version)
-    assert (reached(host, 4), reached(host, 6)) == (["eth1", "mo01234567"], [*DEVICES[1:]])
+    assert_reached(host, 4, ["eth1", "mo01234567"])
+    assert_reached(host, 6, [*DEVICES[1:]])
     host.call(host.kernel.transit.remove)
-    assert (reached(host, 4), switch(host, 6)) == (["eth1"], "1")
+    assert_reached(host, 4, ["eth1"])
+    assert switch(host, 6) == "1"
 
 
 def test_other_bridges_still_pass_frames_under_br_netfilter(host):

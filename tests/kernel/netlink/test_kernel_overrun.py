@@ -54,6 +54,7 @@ class Tee:
         return event
 
 
+@pytest.mark.long
 def test_bursts_that_overrun_the_buffer_cost_one_dump_a_second_and_nothing_stays_lost(netns):
     world = blue_on_two_hosts()
     veth = names.veth(id_of("web"))

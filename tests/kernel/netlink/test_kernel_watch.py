@@ -9,6 +9,7 @@ import time
 import pytest
 import trio
 
+from meshctl.lab.host import wait_for
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
@@ -32,7 +33,7 @@ from meshd.plan.changes.ops import (
 )
 from meshd.plan.elements import element
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
-from tests.kernel.iproute2 import ip_batch
+from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
     ENDPOINTS,
@@ -63,6 +64,7 @@ def firewall():
 @pytest.fixture
 def host(netns, firewall):
     assert netns.call(program, 0, 4, firewall) == []
+    wait_for_address_event(netns, "fd77::1")
     with netns.call(Namespace) as namespace:
         netns.kernel = namespace
         yield netns
@@ -189,8 +191,16 @@ def test_what_somebody_else_does_is_told(host, line):
 
 
 def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(host):
+    def is_up():
+        (seen,) = host.json("ip", "-j", "link", "show", "dev", host_end(0).name)
+        return seen["operstate"] == "UP"
+
+    def switch(state):
+        host.run("ip", "link", "set", PEER, state)
+        wait_for("the kernel's work queue reports the carrier", 60, lambda: is_up() == (state == "up"))
+
     for state in ("up", "down"):
-        found = observe(host, lambda state=state: host.run("ip", "link", "set", PEER, state))
+        found = observe(host, functools.partial(switch, state))
         assert [event.what for event in found if event.name.startswith(names.VETH)] == ["carrier"]
 
 

@@ -8,6 +8,7 @@ from meshd.policy.deniedsets import DENIED_SETS, parse_denied
 from meshd.policy.selectors import parse_port
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, flow, text, waiting
+from tests.support.safety import promise
 
 
 def arrives(site, sender, receiver, address, spec, expected):
@@ -34,17 +35,18 @@ def arrives(site, sender, receiver, address, spec, expected):
 @pytest.mark.parametrize(
     "group, rule, sent, other",
     [
-        ("224.0.0.18", ["112/ip"], "112/ip", "89/ip"),
+        pytest.param("224.0.0.18", ["112/ip"], "112/ip", "89/ip", marks=pytest.mark.long),
         ("ff02::12", ["112/ip"], "112/ip", "112/udp"),  # sent from a link-local address
-        ("ff02::fb", ["5353/udp"], "5353/udp", "5354/udp"),
+        pytest.param("ff02::fb", ["5353/udp"], "5353/udp", "5354/udp", marks=pytest.mark.long),
         ("10.7.255.255", ["1000-2000/udp"], "1500/udp", "2001/udp"),
-        ("255.255.255.255", [], "9/udp", None),
+        pytest.param("255.255.255.255", [], "9/udp", None, marks=pytest.mark.long),
     ],
 )
 def test_a_rule_to_a_group_serves_both_ends_and_opens_nothing_else(site, group, rule, sent, other):
     site.isolate()
     site.isolate(egress=True)
-    assert not arrives(site, REMOTE, 3, group, sent, False)
+    with promise("the policy drops what it does not allow"):
+        assert not arrives(site, REMOTE, 3, group, sent, False)
     found = [
         parse_denied(*each)
         for name in DENIED_SETS
@@ -58,11 +60,13 @@ def test_a_rule_to_a_group_serves_both_ends_and_opens_nothing_else(site, group, 
     ids = [site.allow(each, group, *rule) for each in ("c2", f"c{REMOTE}", "host")]
     for sender in (2, REMOTE, HOST):
         assert arrives(site, sender, 3, group, sent, True)
-    assert not arrives(site, 4, 3, group, sent, False)
-    assert not arrives(site, 2, 3, text(ADDRESSES[3][":" in group]), sent, False)
-    assert other is None or not arrives(site, 2, 3, group, other, False)
+    with promise("the policy drops what it does not allow"):
+        assert not arrives(site, 4, 3, group, sent, False)
+        assert not arrives(site, 2, 3, text(ADDRESSES[3][":" in group]), sent, False)
+        assert other is None or not arrives(site, 2, 3, group, other, False)
     site.remove(ids[0])
-    assert not arrives(site, 2, 3, group, sent, False)
+    with promise("the policy drops what it does not allow"):
+        assert not arrives(site, 2, 3, group, sent, False)
 
 
 @pytest.mark.parametrize("family", [0, 1])
@@ -74,9 +78,11 @@ def test_a_rule_for_an_ip_protocol_allows_only_that(site, family):
     assert arrives(site, 2, 3, three, "112/ip", True)
     assert arrives(site, 3, 2, two, "112/ip", True)  # the reply
     for sender, spec in ((2, "89/ip"), (2, "112/udp"), (4, "112/ip")):
-        assert not arrives(site, sender, 3, three, spec, False)
+        with promise("the policy drops what it does not allow"):
+            assert not arrives(site, sender, 3, three, spec, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [80, 61001])
 def test_an_audit_records_a_connection_whose_opener_is_unknown(site, number):
     call = site.call(flow(2, 3, "tcp", number))

@@ -22,6 +22,7 @@ from tests.support.policy_bridge import (
     text,
     waiting,
 )
+from tests.support.safety import promise
 
 FLOWS = [
     flow(source, destination, *kind, version)
@@ -138,6 +139,7 @@ def test_a_server_that_may_send_anywhere_cannot_keep_a_flow_open_after_its_rule_
     assert not call.completes(False)
 
 
+@pytest.mark.long
 @VERSIONS
 @pytest.mark.parametrize("egress", [False, True])
 def test_a_connection_to_a_high_port_that_is_older_than_the_table_follows_its_rule(site, version, egress):
@@ -179,7 +181,8 @@ def test_a_neighbours_link_local_address_does_not_count_as_outside(site):
     site.allow("outside", "c3")
     site.write()
     ping = ("ping", "-c1", "-W0.5", "fe80::ff:fe00:3%eth0")
-    assert site.spaces[2].run(*ping, check=False).returncode
+    with promise("the policy drops what it does not allow"):
+        assert site.spaces[2].run(*ping, check=False).returncode
     site.allow("*", "c3")
     site.write()
     site.spaces[2].run("ping", "-c1", f"-w{LIMIT_S}", ping[-1])
@@ -199,6 +202,7 @@ def test_a_port_stays_closed_when_it_is(site, what):
     assert not any(site.passes(each, False) for each in flows)
 
 
+@pytest.mark.long
 def test_the_saved_table_loads_without_the_ports_and_still_enforces(site, make_netns):
     isolate_fully(site)
     site.allow("c2", "c3", "1-2000/tcp", "80/udp")

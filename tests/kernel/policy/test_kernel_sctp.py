@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from tests.support.policy_bridge import ADDRESSES, LIMIT_S, text, waiting
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -38,8 +39,10 @@ def test_an_association_works_on_an_allowed_port_until_its_rule_is_removed(site,
         sender.send(b"hello")
         assert waiting(receiver, LIMIT_S)
         assert receiver.recv(100) == b"hello"
-    assert not waiting(forbidden, 0.3)
+    with promise("the policy drops what it does not allow"):
+        assert not waiting(forbidden, 0.3)
     site.remove(rule)
     site.write()
     client.send(b"still there?")
-    assert not waiting(server, 0.3)
+    with promise("the policy drops what it does not allow"):
+        assert not waiting(server, 0.3)

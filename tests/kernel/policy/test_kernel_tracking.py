@@ -10,7 +10,9 @@ from meshd.policy import tracking
 from meshd.policy.tables import port_of
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, OUTSIDE, OWNER, family, flow, text, waiting
+from tests.support.safety import promise
 
+DENIED = "the policy drops what it does not allow"
 VERSIONS = pytest.mark.parametrize("version", [4, 6])
 
 
@@ -49,6 +51,7 @@ def test_a_connection_may_stay_half_closed_and_leaves_no_entry_when_it_ends(site
     assert site.denied() == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
 def test_a_denied_call_does_not_block_its_ports_for_the_other_direction(site, protocol):
     site.isolate("c3")
@@ -79,9 +82,10 @@ def test_packets_that_belong_to_no_connection_do_not_arrive(site):
             return waiting(receiver)
 
     assert arrives(socket.IPPROTO_ICMP, error(80))
-    assert not arrives(socket.IPPROTO_ICMP, error(81))
-    assert not arrives(socket.IPPROTO_ICMP, bytes(8))  # an echo reply
-    assert not arrives(socket.IPPROTO_TCP, struct.pack("!HHIIBBHI", 80, 50000, 1, 1, 0x50, 0x10, 100, 0))
+    with promise(DENIED):
+        assert not arrives(socket.IPPROTO_ICMP, error(81))
+        assert not arrives(socket.IPPROTO_ICMP, bytes(8))  # an echo reply
+        assert not arrives(socket.IPPROTO_TCP, struct.pack("!HHIIBBHI", 80, 50000, 1, 1, 0x50, 0x10, 100, 0))
 
 
 def test_a_broadcast_does_not_pass_as_a_reply(site):
@@ -93,7 +97,8 @@ def test_a_broadcast_does_not_pass_as_a_reply(site):
     sender = site.server(*flow(3, 2, "udp", 5353)[1:])
     sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
     sender.sendto(b"all", receiver.getsockname())
-    assert not waiting(receiver)
+    with promise(DENIED):
+        assert not waiting(receiver)
     site.allow("c2", "c3", "5353/udp")
     site.write()
     sender.sendto(b"all", receiver.getsockname())
@@ -101,7 +106,7 @@ def test_a_broadcast_does_not_pass_as_a_reply(site):
 
 
 @VERSIONS
-@pytest.mark.parametrize("protocol", [47, 132], ids=["gre", "sctp"])
+@pytest.mark.parametrize("protocol", [47, pytest.param(132, marks=pytest.mark.long)], ids=["gre", "sctp"])
 def test_other_protocols_get_their_replies(site, version, protocol):
     site.isolate("c3")
     site.write()
@@ -113,7 +118,8 @@ def test_other_protocols_get_their_replies(site, version, protocol):
         return waiting(sockets[destination], limit)
 
     assert site.passes(flow(3, 2, version=version), True)  # resolves the neighbours
-    assert not arrives(outside, inside, 0)
+    with promise(DENIED):
+        assert not arrives(outside, inside, 0)
     assert arrives(inside, outside, LIMIT_S)
     assert arrives(outside, inside, LIMIT_S)
 
@@ -135,11 +141,13 @@ def test_a_rejected_call_fails_at_once(site, br_netfilter):
                 if each.protocol == "udp":
                     call.client.send(b"hello")
                 assert fails_with(call.client) is ConnectionRefusedError, each
-                assert not waiting(site.server(*each[1:])), each
+                with promise(DENIED):
+                    assert not waiting(site.server(*each[1:])), each
     for call in older:
         call.client.send(b"hello")
         assert fails_with(call.client) is ConnectionResetError
-        assert not waiting(call.accepted)
+        with promise(DENIED):
+            assert not waiting(call.accepted)
     assert site.passes(flow(4, 3), True)
 
 
@@ -156,9 +164,11 @@ def test_a_connection_of_unknown_origin_is_reset_unless_it_is_allowed_either_way
     for call in calls[2:]:
         call.client.send(b"hello")
         assert fails_with(call.client) is ConnectionResetError, call.flow
-        assert not waiting(call.accepted)
+        with promise(DENIED):
+            assert not waiting(call.accepted)
 
 
+@pytest.mark.long
 def test_a_connection_that_is_newer_than_a_saved_ruleset_survives_its_reload(site):
     site.isolate("c3")
     site.write()

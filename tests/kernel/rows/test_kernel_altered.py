@@ -13,6 +13,7 @@ from meshd.plan.desired import desired
 from meshd.plan.objects import Link
 from meshd.runtime.reconcile import Reconciler
 from tests.kernel.layout import make_pair
+from tests.lab.labtools import long_except
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
 from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
@@ -116,14 +117,14 @@ def do(netns, line):
     return running
 
 
-@pytest.mark.parametrize("line", ALTERED)
+@pytest.mark.parametrize("line", long_except(ALTERED, *[*ALTERED][::4]))
 def test_an_altered_row_is_put_right_at_once_as_a_repair(netns, line):
     running = do(netns, line)
     assert running.repaired == [ALTERED[line]]
     assert running.dumps == 1
 
 
-@pytest.mark.parametrize("line", NOTHING)
+@pytest.mark.parametrize("line", long_except(NOTHING, *NOTHING[:2]))
 def test_what_is_right_or_somebodys_own_costs_nothing(netns, line):
     running = do(netns, line)
     assert (running.repaired, running.dumps) == ([], 1)

@@ -13,6 +13,7 @@ from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, 
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, MARK, ip
 from tests.kernel.scripted import several_buffers
+from tests.support.safety import promise
 
 NAME, SINK_NAME = "mw01234567", "md01234567"
 PEER = Peer(ip("fd6d::2"), ip("192.0.2.2"), 17947)
@@ -135,10 +136,12 @@ def test_no_rule_diverts_the_tunnels_packets_even_while_its_device_is_down_or_go
     end.apply(WANT, ALL)
     add_uplink(here, *added)
     here.sysctl("ipv6/conf/all/ignore_routes_with_linkdown", 1)
-    assert (routed_by(here), end.detour(WANT)) == (NAME, "")
+    with promise("the tunnel's packets never leave in clear text"):
+        assert (routed_by(here), end.detour(WANT)) == (NAME, "")
     for damage in (f"link set {NAME} down", f"link delete {NAME}"):
         here.ip(damage)
-        assert (routed_by(here), end.detour(WANT)) == (SINK_NAME, "")
+        with promise("the tunnel's packets never leave in clear text"):
+            assert (routed_by(here), end.detour(WANT)) == (SINK_NAME, "")
 
 
 def test_the_rule_takes_priority_zero_only_while_that_is_vacant(here, end):
@@ -303,7 +306,8 @@ def test_the_barrier_stays_until_the_device_is_known_to_be_gone(here, end):
     for kind in (GETLINK, DELLINK):
         here.link.refuse(kind, errno.EPERM, times=1)
         assert refusal(end.remove, NAME, SINK_NAME, WANT.prefix)[0] == errno.EPERM
-        assert end.look(WANT).routes >= WITHOUT_DEVICE
+        with promise("the tunnel's packets never leave in clear text"):
+            assert end.look(WANT).routes >= WITHOUT_DEVICE
     here.link.refuse(DELLINK, errno.ENODEV, times=1)
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert not WITHOUT_DEVICE & end.look(WANT).routes
