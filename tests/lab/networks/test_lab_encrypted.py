@@ -55,7 +55,10 @@ def pair(lab: Lab, tunnels: wireguard.Running) -> list[Attached]:
 
 
 def reach(pair: list[Attached]) -> None:
-    """Wait until WireGuard has session keys for both directions."""
+    """Wait until WireGuard has session keys for both directions.
+
+    If both hosts start a handshake at once, each may discard the other's response and retry only after 5 s.
+    """
     here, there = pair
     wait_for("they reach each other", 60, lambda: ping(here.ns, there.v4).lost == 0)
 
@@ -115,6 +118,7 @@ def test_nothing_leaves_in_clear_whatever_is_broken(
         break_("nft", "flush", "ruleset")
         break_("ip", "link", "set", device, "down")
         first.wait_in_sync()
+        reach(pair)
         no_ping_is_lost([(here, there)])
         first.kill()
         break_("nft", "flush", "ruleset")
