@@ -74,7 +74,9 @@ def test_a_host_that_was_set_up_anew_has_what_the_one_before_had(lab4: Lab) -> N
         assert attach(lab4, second, network, f"new-{network}", "--ip", address)["ips"] == [had[network]]
         attach(lab4, third, network, f"third-{network}")
     third.json("network", "update", "made-there", "--add-subnet", "10.63.0.0/24")
-    assert "10.63.0.0/24" in first.json("network", "inspect", "made-there")["subnets"]
+    wait_for(
+        "host1 knows the subnet", 25, lambda: "10.63.0.0/24" in first.get("networks", "made-there")["subnets"]
+    )
     assert [host.status()["health"] for host in lab4.hosts] == [[]] * 4
 
 

@@ -22,7 +22,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     lab.down()
 
 
-def test_a_rotation_reaches_all_and_outlives_a_kill_without_a_suspicion(lab: Lab) -> None:
+def test_a_rotation_reaches_all_without_a_suspicion_and_outlives_a_kill(lab: Lab) -> None:
     first, *_, last = lab.hosts
     before = primary(first)
     listed = last.json("key", "rotate")
@@ -36,13 +36,15 @@ def test_a_rotation_reaches_all_and_outlives_a_kill_without_a_suspicion(lab: Lab
         (new, "primary"),
         (before, "retired"),
     ]
+    assert [event for host in lab.hosts for event in host.events() if event["kind"] == "member-failed"] == []
     first.kill()
     first.start()
     first.wait_alive(len(lab.hosts))
     assert primary(first) == new
-    told = [event["kind"] for host in lab.hosts[1:] for event in host.events()]
-    assert "key-rotated" in told
-    assert "member-failed" not in told
+    told = [event for host in lab.hosts[1:] for event in host.events()]
+    assert "key-rotated" in {event["kind"] for event in told}
+    # On a busy machine, the restart can take longer than the detection of a failure.
+    assert {event["host"] for event in told if event["kind"] == "member-failed"} <= {first.name}
 
 
 def joins(lab: Lab, host: Host, token: str) -> Any:

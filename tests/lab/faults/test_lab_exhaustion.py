@@ -5,6 +5,7 @@ import resource
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -13,6 +14,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host, wait_for
+from meshd.config import API_HEADER_S
 from tests.lab.labtools import Attached, undisturbed
 
 pytestmark = pytest.mark.long
@@ -143,6 +145,8 @@ def test_a_thousand_clients_that_say_nothing_keep_nobody_else_from_being_served(
             assert besieging.stdout.readline() == "there\n"
             if uid == 0:
                 wait_for("the first of them to give way", 25, lambda: host.meshctl("status").returncode == 0)
+                # The daemon accepted the others later, and each keeps its slot for this long.
+                time.sleep(API_HEADER_S)
             for _ in range(20):
                 assert host.status()["ready"]
             host.json("network", "create", "made-meanwhile")

@@ -72,6 +72,7 @@ def test_a_container_of_each_version_meets_one_that_was_attached_by_hand(
         assert made[-1].name == name
         assert (made[-1].endpoint["runtime"], made[-1].endpoint["runtime_id"]) == ("cni", f"c{number}")
     by_hand.host.wait_rows(*(one.mac for one in made))
+    runtime.host.wait_rows(by_hand.mac)
     no_ping_is_lost([(by_hand, one) for one in made] + [(made[0], by_hand), (made[0], made[1])])
     for number in range(len(VERSIONS)):
         runtime.delete(f"c{number}")

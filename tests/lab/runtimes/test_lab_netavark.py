@@ -76,6 +76,7 @@ def test_containers_of_two_hosts_meet_on_a_network_that_podman_made(lab2: Lab, p
     assert web["aliases"] == ["web"]
     assert sorted(web["published"]) == ["8080:80/tcp", "8080:80/udp", "8081:81/tcp", "8081:81/udp"]
     two.wait_rows(web["mac"])
+    one.wait_rows(found[1]["mac_address"])
     for subnet in found[0]["subnets"]:
         assert ping(spaces[1], subnet["ipnet"].partition("/")[0]).lost == 0
     for host, ns, each in zip((one, two), spaces, requests, strict=True):
