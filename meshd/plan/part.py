@@ -42,8 +42,7 @@ class Part(msgspec.Struct):
     # Why an endpoint has no FDB and neighbour entries, by its id. If the whole network cannot be programmed,
     # the key is the network's id.
     omitted: dict[bytes, Finding] = {}
-    # Remote endpoints that get no FDB and neighbour entries because another endpoint has their address or
-    # MAC.
+    # Endpoints whose address or MAC another endpoint has. Remote ones get no FDB and neighbour entries.
     disputed: set[EndpointId] = set()
     unknown: bool = False  # a record that the network needs is missing, so its kernel objects are left alone
     # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Remote endpoints'
@@ -80,12 +79,14 @@ def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
     """
     part.local[id_] = endpoint
     for claim in (endpoint.mac, *endpoint.ips):
-        part.claims.setdefault(claim, id_)
+        if part.claims.setdefault(claim, id_) != id_:
+            part.disputed.add(id_)
 
 
 def remove_local(part: Part, id_: EndpointId) -> None:
     """Remove a local endpoint, and stop reserving its MAC and addresses."""
     endpoint = part.local.pop(id_)
+    part.disputed.discard(id_)
     part.host_access.discard(id_)
     part.publishing.discard(id_)
     for claim in (endpoint.mac, *endpoint.ips):

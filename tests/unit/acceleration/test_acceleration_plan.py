@@ -1,7 +1,7 @@
 """Which endpoints are accelerated."""
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -104,6 +104,8 @@ def test_a_change_touches_only_its_endpoint():
     assert planned.plan.take_changes().keys() == {id_of("new")}
 
 
+@example([("db", A, 2), ("web", None, 2)])  # of two local endpoints with one address, the first leaves
+@example([("db", A, 2), ("web", A, 3)])
 @given(
     st.lists(
         st.tuples(
