@@ -43,7 +43,7 @@ from tests.unit.steps import Steps, raising
 
 __all__ = ["server"]
 
-pytestmark = pytest.mark.usefixtures("inline_threads")
+pytestmark = pytest.mark.usefixtures("no_threads")
 
 FORWARDING = Forwarding(v4=True, v6=True)
 EARLY_TASKS = {
@@ -162,16 +162,6 @@ class Process:
         self.left = await daemon.main(self.server.settings, self.server.source)
         assert self._ready.is_set()
 
-    async def stop(self):
-        await self.signal(signal.SIGTERM)
-        await self.ended()
-
-    async def ended(self):
-        """Wait for the daemon to end. It needs real time for that, because it uses threads."""
-        deadline = time.monotonic() + 30
-        while getattr(self, "left", None) is None and time.monotonic() < deadline:
-            await trio.to_thread.run_sync(time.sleep, 0.01)
-
     @contextlib.asynccontextmanager
     async def running(self):
         """Yield the cluster once the daemon is ready. ``start``: the steps until then."""
@@ -288,14 +278,12 @@ async def test_a_host_that_has_left_ends_a_second_after_its_kernel_is_empty(proc
         await passes(mock_clock, 0.75)
         assert process.steps == []
         await passes(mock_clock, 0.25)
-        await process.ended()
         assert process.left is True
 
 
 async def test_a_disk_that_hangs_holds_up_a_stop_for_a_second(process, mock_clock):
     process.steps.watch("flush", DiskWriter, "flush", lambda _: trio.Event().wait())
     async with process.running():
-        await process.ended()
         await passes(mock_clock, 5)
         assert process.steps == []
         await process.signal(signal.SIGTERM)
@@ -328,7 +316,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
             ]
             assert {line["name"] for line in logged if "unused socket" in line["event"]} == {"other", "odd"}
             cluster.features.dns.resolver.waits = True
-            await process.stop()
+            await process.signal(signal.SIGTERM)
             assert process.steps[-2:] == ["flush", "close kernel"]
 
 
@@ -350,7 +338,7 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
         )
         (when,) = process.steps.args["RELOADING=1"]
         assert before <= int(when.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
-        await process.stop()
+        await process.signal(signal.SIGTERM)
         assert process.left is False, "signals are still heard"
 
 
@@ -361,7 +349,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
     monkeypatch.setattr(daemon.HostsFeature, "reload", hangs)
     async with process.running():
         await process.signal(signal.SIGHUP)
-        await process.stop()
+        await process.signal(signal.SIGTERM)
         assert process.left is False
 
 

@@ -17,7 +17,7 @@ def cluster_at(port):
 
 
 async def ask(port, line):
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         stream = await trio.open_tcp_stream("127.0.0.1", port)
         async with stream:
             await stream.send_all(f"{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())

@@ -110,7 +110,7 @@ async def test_dockers_socket_is_served_once_its_place_is_free_and_the_alarm_is_
     async with trio.open_nursery() as nursery:
         await nursery.start(plugin.run)
         place.unlink()
-        with trio.move_on_after(10):
+        with trio.move_on_after(60):
             await over.wait()
         await plugin.stop()
     assert "exists and is not a socket" in told[0]

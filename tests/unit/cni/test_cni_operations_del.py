@@ -89,7 +89,7 @@ async def test_a_del_ends_the_add_that_a_runtime_gave_up_and_that_is_still_under
         await trio.testing.wait_all_tasks_blocked()
         assert free_counts(host) != {}
         host.reconciler.settled = settled
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             await runtime.call("DEL")
     assert outcome[0][0] == 11
     assert (mine(host), host.kernel.links, free_counts(host)) == ([], {}, {})

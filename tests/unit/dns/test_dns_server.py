@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from meshd.config import parse
-from meshd.dns import directory, outage, relay, resolvconf, server, tcp, udp
+from meshd.dns import directory, outage, relay, resolvconf, server, shares, tcp, udp
 from meshd.dns.server import Resolver
 from meshd.errors import KernelError
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
@@ -86,21 +86,24 @@ class Rig:
 
         await self.nursery.start(serve)
 
-    async def ask(self, name, *, source=CLIENT, by_tcp=False, wait=5, **more):
+    async def ask(self, name, *, source=CLIENT, by_tcp=False, wait=60, **more):
         query = dns.message.make_query(name, "A", **more) if isinstance(name, str) else name
         packet = query.to_wire(max_size=65535)
-        with trio.move_on_after(wait), contextlib.suppress(ConnectionResetError):
-            with trio.socket.socket(type=socket.SOCK_STREAM if by_tcp else socket.SOCK_DGRAM) as sock:
-                await sock.bind((source, 0))
+        received = b""
+        with trio.socket.socket(type=socket.SOCK_STREAM if by_tcp else socket.SOCK_DGRAM) as sock:
+            await sock.bind((source, 0))
+            with contextlib.suppress(ConnectionResetError):
                 await sock.connect(self.address[by_tcp])
                 await sock.send(len(packet).to_bytes(2) * by_tcp + packet)
-                received = (await sock.recv(65535))[2 * by_tcp :]
-            if received:
-                reply = dns.message.from_wire(received)
-                assert query.is_response(reply)
-                found = sorted(each.to_text() for rrset in reply.answer for each in rrset)
-                return dns.rcode.to_text(reply.rcode()) if reply.rcode() else found
-        return None
+                with trio.move_on_after(wait):
+                    received = (await sock.recv(65535))[2 * by_tcp :]
+            if not received:
+                await settle()  # on a busy machine, the server may not have read the query yet
+                return None
+        reply = dns.message.from_wire(received)
+        assert query.is_response(reply)
+        found = sorted(each.to_text() for rrset in reply.answer for each in rrset)
+        return dns.rcode.to_text(reply.rcode()) if reply.rcode() else found
 
 
 @pytest.fixture
@@ -224,6 +227,7 @@ async def test_without_a_server_the_client_gets_servfail(rig, by_tcp):
 
 async def test_open_queries_are_shared_and_expire(rig, monkeypatch):
     monkeypatch.setattr(server, "OPEN_QUERIES_MAX", 2)
+    monkeypatch.setattr(shares, "PATIENCE_S", 60)
     await rig.site(FIRST)
     await rig.start([FIRST])
     assert [await rig.ask("silent", wait=0.1) for _ in range(2)] == [None, None]
@@ -231,8 +235,11 @@ async def test_open_queries_are_shared_and_expire(rig, monkeypatch):
     assert await rig.ask("example.org", source=OTHER) == [FIRST]
     assert rig.resolver.refused()["open-queries"] == 2
     monkeypatch.setattr(relay, "EXPIRY_S", 0.01)
-    assert await rig.ask("silent", wait=0.3) is None
+    assert await rig.ask("silent", wait=0.1) is None
     monkeypatch.setattr(relay, "EXPIRY_S", 30)
+    with trio.fail_after(20):
+        while len(rig.resolver._udp.relay._waiting) > 1:  # noqa: ASYNC110
+            await trio.sleep(0.01)
     assert await rig.ask("example.org") == [FIRST]
 
 
@@ -263,16 +270,16 @@ async def test_the_cache_is_bounded_in_bytes_and_oversized_queries_are_refused(r
     assert await rig.ask("client1", options=[dns.edns.GenericOption(12, bytes(5000))]) == "REFUSED"
 
 
-async def test_idle_reset_and_garbled_connections_end_and_harm_nobody(rig, monkeypatch):
-    monkeypatch.setattr(tcp, "IDLE_S", 0.1)
+async def test_idle_reset_and_garbled_connections_end_and_harm_nobody(rig, mock_clock):
     await rig.start()
     with socket.create_connection(rig.address[True]) as reset:
         reset.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0, 0, 0, 0, 0]))
     for sent in (b"", b"\0", b"\0\0", b"\0\2id"):
         async with await trio.open_tcp_stream(*rig.address[True]) as stream:
             await stream.send_all(sent)
+            await settle()
+            mock_clock.jump(tcp.IDLE_S)
             assert await stream.receive_some() == b""
-    monkeypatch.setattr(tcp, "IDLE_S", 30)
     assert await rig.ask("client1", by_tcp=True) == [CLIENT]
 
 

@@ -155,6 +155,7 @@ async def test_a_container_waits_until_the_turn_of_another_ends(tmp_path, nurser
     gate.open("web")
     await until(lambda: gate.passed)
     gate.open("db")
+    await until(lambda: id_of("db") in gate.turns._queue)
     await trio.sleep(0.03)
     assert (gate.passed, gate.turns.held()) == (["web"], {id_of("db")})
     if end == "requested":

@@ -2,6 +2,7 @@
 
 import json
 import math
+import random
 from collections import defaultdict
 from contextlib import asynccontextmanager
 from itertools import pairwise
@@ -120,6 +121,11 @@ class Daemon:
         await trio.sleep(protocol.ANSWER_S)
         assert self.of(Answer)[request].request == request
         return self.of(Answer)[request].problem
+
+
+@pytest.fixture(autouse=True)
+def _same_jitter(monkeypatch):
+    monkeypatch.setattr(reflector, "random", random.Random(1))
 
 
 @pytest.fixture
@@ -254,8 +260,10 @@ async def test_new_labels_wait_until_the_policies_are_current_too(server, watchi
         await trio.sleep(2)
         server.put("pods", {"metadata": {"namespace": "x", "name": "own", "labels": {"app": "new"}}})
         await trio.sleep(100)
-        server.fault = lambda name, query: refuse(name, query) if name == "namespaces" else None
+        server.fault = lambda name, query: refuse(name, query) if name != "pods" else None
         server.end_watch("namespaces", 410)
+        await trio.sleep(2)  # the policies must not return before the namespaces have failed
+        server.fault = lambda name, query: refuse(name, query) if name == "namespaces" else None
         await trio.sleep(30)
         assert daemon.contact.age_s > 120, "the rules are as old as the first of the overlapping faults"
         server.fault = lambda *_: None

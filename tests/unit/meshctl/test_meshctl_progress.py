@@ -5,6 +5,7 @@ import io
 import re
 import sys
 import threading
+import time
 
 import pytest
 
@@ -35,7 +36,7 @@ def test_what_lasts_says_so_on_a_terminal_and_is_erased(monkeypatch, terminal):
     with progress("leaving"), progress("waiting for meshd"):
         assert len(set(threading.enumerate()) - threads) == terminal
         while terminal and "leaving: " not in written.shown:
-            pass
+            time.sleep(0.001)
     assert written.shown.endswith(ERASED) is terminal
     assert bool(re.match(r"\r\x1b\[Kleaving: \d\d? s", written.shown)) is terminal
     assert "meshd" not in written.getvalue()

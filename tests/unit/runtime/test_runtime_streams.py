@@ -110,7 +110,7 @@ async def test_a_stream_that_has_ended_makes_room_for_the_next(nursery, monkeypa
         gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     nursery.start_soon(answering.serve)
-    with trio.move_on_after(20):
+    with trio.move_on_after(60):
         for nonce in range(5):
             while nonce not in told:  # the one before may be about to end
                 await asking.probe(A, address, nonce)

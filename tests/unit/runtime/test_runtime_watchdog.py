@@ -3,7 +3,6 @@ do as well, and not while it waits for what does not come."""
 
 import re
 import socket
-import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,11 +17,14 @@ from meshd.kernel.netlink.netlink import NETLINK_REPLY_S
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Heartbeat, Watchdog, period_of
+from meshd.runtime.worker import Worker
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts
 from tests.support.kernel import NoTunnels
 from tests.support.reports import reporting
 from tests.support.world import World
+
+pytestmark = pytest.mark.usefixtures("no_threads")
 
 PERIOD_S = 30.0
 UNIT = Path(__file__).parents[3] / "systemd" / "meshd.service"
@@ -120,10 +122,10 @@ async def rounds(loop, times, clock):
     """Let so many of the loop's periods pass and count in how many it went round."""
     count = 0
     for _ in range(times):
-        await trio.testing.wait_all_tasks_blocked(0.01)
+        await trio.testing.wait_all_tasks_blocked()
         before = loop.last
         clock.jump(loop.every_s)
-        await trio.testing.wait_all_tasks_blocked(0.01)
+        await trio.testing.wait_all_tasks_blocked()
         count += loop.last > before
     return count
 
@@ -158,9 +160,11 @@ async def test_dockers_loop_goes_round_while_there_is_no_docker(tmp_path, mock_c
     await plugin.stop()
 
 
-async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(mock_clock, nursery):
+async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
+    mock_clock, nursery, monkeypatch
+):
     loop, kernel = Heartbeat(every_s=5.0), FakeKernel()
-    returns, real = threading.Event(), kernel.dump
+    returns, run = trio.Event(), Worker.run
     _send, receive = trio.open_memory_channel(1)
     reconciler = Reconciler(
         kernel,
@@ -175,14 +179,14 @@ async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
     nursery.start_soon(reconciler.run)
     assert await rounds(loop, 3, mock_clock) == 3
 
-    def dump(mark, firewall="", expected=()):
-        returns.wait()
-        return real(mark)
+    async def hang(*args):
+        await returns.wait()
+        return await run(*args)
 
-    kernel.dump = dump
+    monkeypatch.setattr(Worker, "run", hang)
     try:
         mock_clock.jump(1000)
-        await trio.testing.wait_all_tasks_blocked(0.01)
+        await trio.testing.wait_all_tasks_blocked()
         assert await rounds(loop, 3, mock_clock) == 0
     finally:
         returns.set()

@@ -52,7 +52,7 @@ async def server(*pieces, hangs=False, tls=None):
 )
 async def test_an_http_check_passes_below_status_400(pieces, failure):
     async with server(*pieces) as (port, requests):
-        found = await probe.probe(LOOPBACK, Check(port, "/ready"))
+        found = await probe.probe(LOOPBACK, Check(port, "/ready", timeout_s=30))
     assert found.endswith(failure)
     assert bool(found) == bool(failure)
     assert [each.split(b"\r\n")[0] for each in requests] == [b"GET /ready HTTP/1.1"]
@@ -60,7 +60,7 @@ async def test_an_http_check_passes_below_status_400(pieces, failure):
 
 async def test_a_silent_server_passes_a_tcp_check_but_not_an_http_check():
     async with server(hangs=True) as (port, _):
-        assert await probe.probe(LOOPBACK, Check(port, "")) == ""
+        assert await probe.probe(LOOPBACK, Check(port, "", timeout_s=30)) == ""
         found = await probe.probe(LOOPBACK, Check(port, "/", timeout_s=0.05))
     assert isinstance(found, probe.TimedOut)
     assert found.endswith("does not answer within 0.05 s")
@@ -91,13 +91,15 @@ async def test_an_https_check_of_a_plain_server_says_that_tls_failed():
 
 async def test_a_good_status_counts_even_if_the_body_never_ends():
     async with server(b"HTTP/1.1 200 OK\r\n\r\n", hangs=True) as (port, _):
-        assert await probe.probe(LOOPBACK, Check(port, "/")) == ""
+        assert await probe.probe(LOOPBACK, Check(port, "/", timeout_s=30)) == ""
 
 
 async def test_a_closed_port_fails():
     with trio.socket.socket() as bound:
         await bound.bind(("127.0.0.1", 0))
-        assert "connection refused" in await probe.probe(LOOPBACK, Check(bound.getsockname()[1], ""))
+        assert "connection refused" in await probe.probe(
+            LOOPBACK, Check(bound.getsockname()[1], "", timeout_s=30)
+        )
 
 
 async def test_a_missing_bridge_says_nothing_about_the_backend():

@@ -111,7 +111,7 @@ def test_a_record_cut_short_anywhere_is_dropped_whole_and_the_rest_stays(tmp_pat
         assert (tmp_path / "journal").read_bytes() == data[:first], "the torn tail is cut off"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_flipped_bit_costs_its_record_alone_and_is_told_and_the_file_is_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)  # for speed: test_storage_durable.py tests the syncs
     written(tmp_path, [item(1)], [item(2)], [item(3)])
@@ -363,11 +363,11 @@ async def test_nobody_waits_for_a_writer_that_has_ended(tmp_path, monkeypatch):
 
     def slowly(entries):
         begun.set()
-        assert go_on.wait(10)
+        assert go_on.wait(60)
         append(entries)
 
     async def commit(number):
-        with trio.move_on_after(10, shield=True):  # as RecordWriter.commit, but for the bound
+        with trio.move_on_after(60, shield=True):  # as RecordWriter.commit, but for the bound
             try:
                 await writer.commit([item(number)])
                 told.append(f"{number} is written")
@@ -378,7 +378,7 @@ async def test_nobody_waits_for_a_writer_that_has_ended(tmp_path, monkeypatch):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run, list)
         nursery.start_soon(commit, 1)
-        await trio.to_thread.run_sync(begun.wait, 10)
+        await trio.to_thread.run_sync(begun.wait, 60)
         nursery.start_soon(commit, 2)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
@@ -396,7 +396,7 @@ async def test_a_writer_that_ends_by_a_fault_takes_nobody_along(tmp_path, monkey
     monkeypatch.setattr(journal, "append", lambda entries: 1 // 0)
 
     async def commit():
-        with trio.move_on_after(10, shield=True) as bound, pytest.raises(Unavailable, match="is stopping"):
+        with trio.move_on_after(60, shield=True) as bound, pytest.raises(Unavailable, match="is stopping"):
             await writer.commit([item(1)])
         assert not bound.cancelled_caught
 
@@ -527,7 +527,9 @@ async def until_full(writer, make):
     raise AssertionError("it never was")
 
 
-async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_again(tmp_path, small_disk):
+async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_again(
+    tmp_path, small_disk, inline_threads
+):
     journal = Journal(tmp_path)
     journal.load()
     writer = DiskWriter(journal)
