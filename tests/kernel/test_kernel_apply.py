@@ -42,6 +42,7 @@ from tests.kernel.layout import (
     program,
     put_all,
 )
+from tests.lab.labtools import long_except
 
 DST = FdbTarget(dst=ip("192.0.2.9"))
 
@@ -120,7 +121,18 @@ DAMAGE = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize(
+    "damage",
+    long_except(
+        DAMAGE,
+        "a self row",
+        "a master row moved",
+        "a v6 neighbour",
+        "an address",
+        "the firewall",
+        "the bridge",
+    ),
+)
 def test_what_somebody_breaks_shows_and_putting_everything_again_mends_it(host, damage):
     desired = kernel(0)
     words = {

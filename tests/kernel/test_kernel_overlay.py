@@ -161,6 +161,7 @@ def test_endpoints_reach_each_other_and_no_address_resolution_crosses_the_wire(m
     assert {kind for _, kind, _ in frames} == {0x0800, 0x86DD}
 
 
+@pytest.mark.long
 def test_all_of_it_works_with_cap_net_admin_alone(make_cluster, as_nobody):
     cluster = make_cluster(4, as_nobody)
     assert cluster.ping("10.77.0.3")

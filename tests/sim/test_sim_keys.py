@@ -108,6 +108,7 @@ def test_a_half_that_did_not_know_gives_the_expelled_host_nothing_that_lasts(see
     assert keys(world, others).isdisjoint(thief.ring.keys)
 
 
+@pytest.mark.long
 def test_expulsions_in_two_halves_make_another_key_due(seed):
     world = cluster(seed, 8)
     left, right = world.hosts[:4], world.hosts[4:]

@@ -110,7 +110,7 @@ def test_late_claims_about_an_earlier_life_change_nothing(seed):
 
 
 def test_all_hosts_restart_at_once_and_none_stays_dead_in_any_view(seed):
-    world = cluster(seed, 20)
+    world = cluster(seed, size(10, soak=20))
     for host in world.hosts:
         world.crash(host)
     world.run(30)
@@ -121,7 +121,7 @@ def test_all_hosts_restart_at_once_and_none_stays_dead_in_any_view(seed):
 
 
 def test_a_partition_splits_the_view_and_heals_unaided(seed):
-    world = cluster(seed, 12, loss=0.05)
+    world = cluster(seed, size(8, soak=12), loss=0.05)
     left, right = world.hosts[:5], world.hosts[5:]
     world.split(left, right)
     world.run_until(

@@ -12,6 +12,7 @@ from meshd.node import RouteChanged
 from meshd.node.relaychoice import LINGER_S
 from meshd.plan.topology import Topology
 from meshd.swim.events import MemberChanged
+from tests.lab.labtools import long_except
 from tests.sim.nat import Internet
 from tests.sim.world import World, size
 
@@ -243,6 +244,7 @@ def test_relays_are_tried_until_one_reaches_both(seed):
     world.run_until(lambda: relays(world, one, two) == {useful.id}, 40)
 
 
+@pytest.mark.long
 def test_a_search_that_cannot_succeed_stays_cheap_and_changes_no_path(seed):
     world, servers, *_ = build(seed, servers=5, homes=(1, 1))
 
@@ -299,7 +301,7 @@ def test_without_wireguard_a_cut_link_asks_for_no_relay(seed):
     assert [host.node.routes.topology for host in world.hosts] == [Topology()] * 3
 
 
-@pytest.mark.parametrize("silent", range(4))
+@pytest.mark.parametrize("silent", long_except(range(4), 0, 3))
 def test_a_silent_daemon_changes_no_path_and_neither_does_its_restart(seed, silent):
     world, *_ = build(seed)
     world.run(LINGER_S + 1)

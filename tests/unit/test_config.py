@@ -11,6 +11,7 @@ from meshd.__main__ import main
 from meshd.config import Settings, own_name, parse, seeds_family
 from meshd.errors import ConfigError
 from meshd.seed import FORM
+from tests.lab.labtools import long_except
 
 BAD = [
     (
@@ -255,7 +256,7 @@ def test_an_empty_config_is_not_the_current_folder(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("asked", ["--check", "--help", "--version"])
+@pytest.mark.parametrize("asked", long_except(["--check", "--help", "--version"], "--check"))
 def test_a_reader_that_went_away_ends_the_command_without_a_word(tmp_path, asked):
     file = tmp_path / "meshd.toml"
     file.touch()

@@ -23,7 +23,7 @@ default_properties = fips=yes
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("prelude", "openssl", "missing"), [(NO_BLAKE2, "", "BLAKE2b"), ("", FIPS_ONLY, "X25519")]
 )

@@ -104,7 +104,7 @@ structlog.get_logger("meshd").info("big", what="x" * 1_000_000)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("stream, at_journal", [("", True), ("1:2", False)])
 def test_only_where_standard_error_is_the_journal_do_entries_go_there(
     tmp_path: Path, stream: str, at_journal: bool

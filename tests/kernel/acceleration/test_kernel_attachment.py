@@ -215,6 +215,7 @@ def test_the_verifiers_objection_is_reported(monkeypatch, tmp_path):
         loader.load()
 
 
+@pytest.mark.long
 def test_leftover_filters_do_nothing_after_their_process_is_killed(overlay):
     """A drop rule in the forward hook stands for an isolation by an earlier version of meshd."""
     host = overlay.second

@@ -218,6 +218,7 @@ def test_a_link_is_found_by_an_alternative_name(netns, name):
     assert read(netns, lambda host: host.interfaces()[50].altnames) == (name,)
 
 
+@pytest.mark.long
 def test_init_finds_its_address_when_started_as_a_program(netns, tmp_path):
     """The entry point blocks modules that it expects no command to import."""
     netns.run("ip", "-batch", "-", input=LINKS + "link set net1 up\naddress add 10.1.0.2/24 dev net1")

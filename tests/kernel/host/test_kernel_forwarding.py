@@ -90,11 +90,13 @@ def addressed(make_netns):
     return made
 
 
+@pytest.mark.long
 def test_the_installer_keeps_addresses_of_a_router_that_is_no_way_out(addressed):
     line = f"net/ipv6/conf/{DEVICE}/accept_ra = 2\n"
     assert addressed.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == line
 
 
+@pytest.mark.long
 def test_a_card_with_such_an_address_needs_a_bridge_that_hears_the_router(addressed):
     def advertised():
         with Namespace() as namespace:
@@ -183,6 +185,7 @@ def test_the_installer_keeps_the_route_as_well(learner, tmp_path):
     assert learner.netns.run(*script).stdout == line, "running it again forgets nothing"
 
 
+@pytest.mark.long
 def test_the_installer_leaves_devices_alone_whose_advertisements_another_program_handles(learner):
     learner.set(f"{DEVICE}/accept_ra", 0)
     assert learner.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == ""
@@ -208,6 +211,7 @@ def said(line):
     return [word.removeprefix("net/ipv6/conf/").split("=") for word in words]
 
 
+@pytest.mark.long
 def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(here, monkeypatch):
     several_buffers(monkeypatch)
     expiring = "valid_lft 900 preferred_lft 900"

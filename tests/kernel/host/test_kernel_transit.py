@@ -145,6 +145,7 @@ def test_other_bridges_still_pass_frames_under_br_netfilter(host):
         host.neighbours[1].run("ping", "-c1", "-i0.1", "-w10", address(version, 0, 2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("purge", [False, True])
 def test_leaving_or_purging_turns_forwarding_off_again(host, purge):
     host.run("sysctl", "-qw", "net.ipv4.conf.all.accept_redirects=0")

@@ -76,7 +76,7 @@ def test_the_helper_loads_nothing_while_the_setting_is_off(tmp_path):
     assert (descriptors, b"turned off" in message) == ([], True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_daemon_imports_only_the_features_declaration():
     script = "import sys, meshd.daemon; print(*sorted(m for m in sys.modules if 'meshd.acceleration.' in m))"
     names = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout

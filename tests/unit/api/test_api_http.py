@@ -245,6 +245,7 @@ async def test_slow_clients_delay_nobody(tmp_path, autojump_clock):
 
 
 # --- many clients ---------------------------------------------------------------------------------------------
+@pytest.mark.long
 async def test_a_thousand_connections_are_bounded_and_root_still_gets_in(tmp_path, autojump_clock):
     uids = iter([*(1000 + number for number in range(1000)), 0])
     async with serving(tmp_path, peer_of=lambda sock: Peer(next(uids), 1, 1)) as site:

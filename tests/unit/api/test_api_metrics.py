@@ -47,7 +47,7 @@ def test_every_figure_is_there_under_its_name():
     assert all(family.name.startswith("meshd") and family.documentation for family in families)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_daemon_that_nobody_scrapes_does_not_load_the_client():
     code = "import sys, meshd.daemon; sys.exit('prometheus_client' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

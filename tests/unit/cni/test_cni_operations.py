@@ -256,6 +256,7 @@ async def test_what_the_runtime_says_reaches_the_endpoint(host, runtime):
     assert told["dns"] == {"nameservers": ["10.0.0.53"], "search": ["a.test"], "options": ["ndots:5"]}
 
 
+@pytest.mark.long
 async def test_a_media_server_publishes_all_its_ports(host, runtime):
     ports = [{"hostPort": port, "containerPort": port, "protocol": "udp"} for port in range(10_000, 26_384)]
     await runtime.call("ADD", {"runtimeConfig": {"portMappings": ports}})

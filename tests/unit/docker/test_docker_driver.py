@@ -850,6 +850,7 @@ async def test_a_port_may_be_published_on_an_address_that_comes_later():
     assert endpoint.published == ("198.51.100.1:8080:80/tcp",)
 
 
+@pytest.mark.long
 async def test_a_media_server_publishes_all_its_ports():
     engine = await site()
     ports = [
@@ -860,6 +861,7 @@ async def test_a_media_server_publishes_all_its_ports():
     assert len(endpoint.published) == 16
 
 
+@pytest.mark.long
 async def test_thousands_of_ports_that_are_left_to_meshd_lie_side_by_side():
     engine = await site()
     engine.cluster.kernel.sockets.append(Listener(6, (4, 6), None, 55_555, 0))

@@ -56,12 +56,12 @@ async def bridge(cluster):
     ("before", "act", "endpoints", "networks"),
     [
         (blue, attaching, 1, 1),
-        (blue_with_the_host, attaching, 2, 1),
-        (bridge, attaching, 1, 1),
-        (bridge, widening, 0, 1),
+        pytest.param(blue_with_the_host, attaching, 2, 1, marks=pytest.mark.long),
+        pytest.param(bridge, attaching, 1, 1, marks=pytest.mark.long),
+        pytest.param(bridge, widening, 0, 1, marks=pytest.mark.long),
         (blue_with_web, detaching, 0, 1),
         (blue, removing, 0, 0),
-        (blue, widening, 0, 1),
+        pytest.param(blue, widening, 0, 1, marks=pytest.mark.long),
         (blue_with_web, widening, 1, 1),
     ],
 )

@@ -15,7 +15,7 @@ from meshd.state.networks.request import NetworkRequest
 from tests.support.world import World
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_no_default_subnet_is_laid_over_any_route_of_a_host_that_has_hundreds():
     (host,) = World().hosts
     fabric = [f"10.0.{number}.1/32" for number in range(HOST_ROUTES_MAX)]

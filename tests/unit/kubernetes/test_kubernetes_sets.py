@@ -23,6 +23,7 @@ from meshd.kubernetes.rules import Ports
 from meshd.kubernetes.tables import PodTables
 from meshd.model import Endpoint
 from meshd.plan.elements import PROTOCOLS, for_ip, key_fields
+from tests.lab.labtools import long_except
 
 NETWORK, HOST = b"n" * 16, b"h" * 16
 LOCAL, PODS = 3, 8
@@ -153,7 +154,7 @@ def random_update(rng, share):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize("number", long_except(range(3), 0))
 def test_the_sets_and_the_explanations_follow_the_specification_through_random_changes(number):
     rng, node = random.Random(number), Node()
     for share in (1, *[0.3] * 12):

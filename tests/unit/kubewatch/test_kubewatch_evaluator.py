@@ -103,8 +103,10 @@ def node():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-def test_generated_policies_allow_what_the_prediction_does(seed):
+@pytest.mark.parametrize(
+    ("seed", "rounds"), [(0, 12), *(pytest.param(seed, 50, marks=pytest.mark.long) for seed in range(4))]
+)
+def test_generated_policies_allow_what_the_prediction_does(seed, rounds):
     model = Model.of_nine_pods(["one", "two"])
     for number, each in enumerate(model.pods, 1):
         each.ips = [f"10.244.0.{number}", f"fd00:244::{number}"]
@@ -113,7 +115,7 @@ def test_generated_policies_allow_what_the_prediction_does(seed):
     nodes = {name: Node(*keys) for name, keys in tracked.items()}
     generator = Generator(seed, [*model.pods, outside])
     verdicts = set()
-    for number in range(50):
+    for number in range(rounds):
         for node, old in itertools.product(nodes.values(), model.policies if number % 2 else ()):
             node.delete(old)
         kept = [] if number % 2 else model.policies

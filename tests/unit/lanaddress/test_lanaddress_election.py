@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from meshd.lanaddress.election import LINGER_S, OUTMATCHED_S, Action, Election, Situation
 from meshd.model import LanClaim
+from tests.lab.labtools import long_except
 
 IP = bytes((192, 0, 2, 50))
 STRANGER = b"\xee" * 6
@@ -114,7 +115,7 @@ def test_a_holder_that_still_answers_keeps_the_address(lan, fault):
     assert second.election.claim(second.own).answer == first.mac
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_except(range(20), 0, 1, 2))
 def test_one_host_answers_although_no_host_hears_any_gossip(seed):
     lan = Lan(5, seed)
     for host in lan.hosts:

@@ -242,7 +242,7 @@ async def test_a_gateway_that_never_answers_delays_no_takeover(world, autojump_c
     assert len(await holders(world, 7)) == (count > 1)  # World's hosts notice the failure within 5 s
 
 
-@pytest.mark.parametrize("witness", ["gateway", "host"])
+@pytest.mark.parametrize("witness", ["gateway", pytest.param("host", marks=pytest.mark.long)])
 async def test_a_host_whose_switch_port_is_blocked_takes_the_address_only_after_a_minute(
     world, autojump_clock, witness
 ):

@@ -71,6 +71,7 @@ def test_the_command_runs_where_the_daemon_is_not_installed():
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [VERSION, [*VERSION[:3], "--help"]])
 def test_a_reader_that_went_away_ends_the_command_without_a_word(command):
     read, write = os.pipe()

@@ -31,6 +31,7 @@ from meshd.wire.codec import decode_item, encode_item, encode_message, join
 from meshd.wire.items import body_fields
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.pack import pack
+from tests.lab.labtools import long_except
 
 RING = Keyring(keys=(RingKey(id=0x1234, secret=b"k" * 32),))
 
@@ -173,7 +174,7 @@ def test_news_is_everywhere_before_any_timer_fires(net):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["written here", "in a datagram", "by stream"])
+@pytest.mark.parametrize("way", long_except(["written here", "in a datagram", "by stream"], "by stream"))
 def test_what_comes_together_goes_on_together(way):
     net = Net(*"abcdefghijklmnop")  # more hosts than a neighbourhood
     net.run(3.0)

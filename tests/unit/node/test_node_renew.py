@@ -26,6 +26,7 @@ def test_nothing_leaves_in_the_session_before(seed):
     assert [event.why for event in node.take_events() if isinstance(event, Renewed)] == ["a test"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [2, 9])
 def test_a_session_renewed_for_nothing_costs_nothing(seed, count):
     world = cluster(seed, count)

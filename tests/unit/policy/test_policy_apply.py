@@ -8,6 +8,7 @@ import pytest
 from meshd.errors import Unavailable
 from meshd.model import Kind
 from meshd.policy import requests, scenes
+from tests.lab.labtools import long_except
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite, file
 
@@ -312,7 +313,7 @@ async def test_ports_that_stay_published_are_open_during_the_change(site, monkey
     assert not changes(await site.apply(text % new))
 
 
-@pytest.mark.parametrize("writes", range(8))
+@pytest.mark.parametrize("writes", long_except(range(8), 0, 3, 7))
 async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, monkeypatch, writes):
     await site.shop()
     await site.apply(OLD)

@@ -16,6 +16,7 @@ from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
 from meshd.policy.rules import Served
 from meshd.policy.selectors import SelectorIndex, matches, parse_port, parse_selector
 from meshd.state.store import Store
+from tests.lab.labtools import long_except
 
 NET, ME = b"n" * 16, b"h" * 16
 BLUE = Network("blue", "overlay", (Subnet("10.0.0.0/24", "10.0.0.1"), Subnet("fd00::/64", "fd00::1")))
@@ -204,7 +205,7 @@ SELECTORS = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_except(range(10), 0, 1))
 def test_the_index_finds_the_selectors_that_a_scan_finds(seed):
     rng, index = random.Random(seed), SelectorIndex()
     used = [parse_selector(text) for text in rng.choices(SELECTORS, k=20)]
@@ -216,7 +217,7 @@ def test_the_index_finds_the_selectors_that_a_scan_finds(seed):
         assert index.matching(peer) == {selector for selector in used[10:] if matches(selector, peer)}
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_except(range(10), 0, 1))
 def test_the_deltas_add_up_to_the_permits_of_a_policy_built_at_once(seed):
     rng, changing, seen = random.Random(seed), Policy(), set()
     ends = ["shop", "db", "app=web", "app=db"]

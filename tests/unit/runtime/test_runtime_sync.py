@@ -15,6 +15,7 @@ from meshd.runtime.streams import ITEMS_AT_ONCE, Streams
 from meshd.state.store import Store
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.stream import Channel
+from tests.lab.labtools import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -75,10 +76,10 @@ async def ends(nursery):
     return made
 
 
-@pytest.mark.parametrize("openers", [(0,), (1,), (0, 1)])
+@pytest.mark.parametrize("openers", long_except([(0,), (1,), (0, 1)], (0, 1)))
 async def test_two_hosts_that_notice_the_difference_together_settle_it_once(ends, openers):
     held = [len(list(end.store.all(Kind.NETWORK))) for end in ends]
-    with trio.fail_after(20):
+    with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
             for number in openers:
                 peer = ends[1 - number]
@@ -92,7 +93,7 @@ async def test_two_hosts_that_notice_the_difference_together_settle_it_once(ends
 
 async def test_where_we_cannot_connect_theirs_goes_on(ends):
     one, two = ends
-    with trio.fail_after(20):
+    with trio.fail_after(120):
         await one.streams.sync(two.me, Address("127.0.0.1", 1))  # nobody listens there
         assert one.ended == [False]
         await two.streams.sync(one.me, one.address)

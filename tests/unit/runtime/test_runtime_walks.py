@@ -213,6 +213,7 @@ async def visits_of_a_new_network(others, request):
     return host.networks.visited, host.claims.visited
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "request_",
     [NetworkRequest("blue"), NetworkRequest("blue", subnets=("100.64.0.0/24",), vni=7, ipv6=True)],

@@ -15,6 +15,7 @@ from meshd.services.balancer import Balancer
 from meshd.services.flows import StaleFlows
 from meshd.services.table import Backend, ServiceTable, selects, service_id
 from meshd.state.endpoints import EndpointIndex
+from tests.lab.labtools import long_except
 
 NET, OTHER_NET = b"n" * 16, b"o" * 16
 ME, PEER = b"a" * 16, b"b" * 16
@@ -113,7 +114,7 @@ def test_services_that_share_their_first_label_do_not_slow_each_other(site, monk
     assert len(asked) <= 2
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_except(range(5), 0))
 def test_any_order_of_changes_selects_the_right_backends_and_leaves_nothing_behind(site, seed):
     rng, made = random.Random(seed), {}
     labels = [(), ("a=1",), ("b=2",), ("a=1", "b=2")]

@@ -79,7 +79,7 @@ def test_buckets_of_any_count_are_the_same_whatever_count_is_kept(seed, count):
         assert set(grown.keys_in([bucket], count)) == expected == set(small.keys_in([bucket], count))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_growing_costs_each_item_a_few_buckets_and_at_every_moment_the_table_is_right():
     made, random = DigestTable(SECRET), Random(1)
     split, entries = [0], {}

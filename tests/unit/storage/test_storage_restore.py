@@ -13,6 +13,7 @@ from meshd import startup
 from meshd.errors import Expelled, StateError, Unavailable
 from meshd.model import HOST_NETNS, Attachment, Forgotten, Item, Key, Kind, Rank, Version
 from meshd.wire import keys
+from tests.lab.labtools import long_except
 from tests.support.server import HERE, PEER, RING, member, server  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -147,7 +148,7 @@ async def test_a_key_that_comes_after_the_disk_has_failed_is_restored_too(host, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("name", long_except(FILES, "journal"))
 def test_whichever_byte_is_wrong_a_start_ends_with_the_same_state(host, name):
     before, files = state(host.load()), written(host)
     size = len(files[name])

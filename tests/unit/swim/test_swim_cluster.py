@@ -18,8 +18,9 @@ from meshd.swim.events import (
     SelfAccused,
 )
 from meshd.swim.suspicion import SUSPICION_MAX_S
+from tests.lab.labtools import long_except
 
-SEEDS = range(5)
+SEEDS = long_except(range(5), 0)
 DETECTED_S = 2 * PROBE_PERIOD_S + SUSPICION_MAX_S + 0.1
 """Worst case without loss: a period until the probe, one for the probe, the longest suspicion, news."""
 

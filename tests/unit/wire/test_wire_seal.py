@@ -2,7 +2,7 @@ import struct
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from wire_material import KEY, OLD_KEY, RING, Host, acquainted
 
@@ -270,7 +270,6 @@ def test_retired_sessions_are_remembered_up_to_a_bound(monkeypatch):
 
 
 # --- order --------------------------------------------------------------------------------------------------
-@settings(max_examples=30)
 @given(st.permutations(range(40)))
 def test_datagrams_in_any_order_within_the_window_are_opened_once(order):
     a, b = Host("a"), Host("b")

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from wire_material import KEY, OLD_KEY, RING, Host
 
@@ -107,7 +107,6 @@ BLOBS = st.lists(
 )
 
 
-@settings(max_examples=50)
 @given(BLOBS, BLOBS, st.randoms(use_true_random=False))
 def test_blobs_come_out_as_they_went_in_however_the_bytes_are_cut(there, back, rng):
     p = shaken()
@@ -217,7 +216,7 @@ def test_every_bit_flip_in_a_record_is_refused_or_never_completes():
     assert seen == {"bad-tag", "record-length"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_bit_flip_in_a_greeting_is_refused():
     for bit in range(8 * GREETING_BYTES):
         p = pair()

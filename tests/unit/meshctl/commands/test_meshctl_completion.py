@@ -17,7 +17,7 @@ printf '%s\\n' "${{COMPREPLY[@]}}"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bash_completes() -> None:
     script = ASK.format(words="meshctl network create -d mac", at=4)
     done = subprocess.run(

@@ -105,6 +105,7 @@ def test_a_command_begins_after_the_network_and_has_its_own_options(
     assert meshctl("run", *words.split()).output == f"{network} {name} echo -n --name x -- y\n"
 
 
+@pytest.mark.long
 def test_the_namespace_has_no_name_and_is_told_by_process(runner):
     done = runner.run("run", "blue", "--name", "web", "--", "ip", "netns", "identify")
     assert (done.returncode, done.stdout.strip()) == (0, "")
@@ -201,6 +202,7 @@ def taken_over():
     return masks(subprocess.run(SIGNALS, capture_output=True, text=True, check=True).stdout)
 
 
+@pytest.mark.long
 def test_the_command_has_only_those_signals_blocked_or_ignored_that_meshctl_was_started_with(runner):
     with runner.start(
         "run", "blue", "--", *SIGNALS, preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN),
@@ -210,6 +212,7 @@ def test_the_command_has_only_those_signals_blocked_or_ignored_that_meshctl_was_
     assert masks(out) == [blocked, ignored | 1 << (signal.SIGHUP - 1)]
 
 
+@pytest.mark.long
 def test_on_none_there_is_a_loopback_that_is_up_and_nothing_else(runner):
     done = runner.run("run", "none", "--", "ip", "-j", "address")
     assert done.returncode == 0, done.stderr
@@ -219,6 +222,7 @@ def test_on_none_there_is_a_loopback_that_is_up_and_nothing_else(runner):
     assert runner.daemon.asked() == [], "it takes no daemon"
 
 
+@pytest.mark.long
 def test_on_host_the_command_is_in_the_hosts_own_namespace(runner):
     here = os.readlink("/proc/self/ns/net")
     done = runner.run("run", "host", "--", "sh", "-c", "readlink /proc/self/ns/net; exit 7")

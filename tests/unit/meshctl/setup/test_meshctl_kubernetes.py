@@ -89,7 +89,7 @@ def test_credentials_that_do_not_work_leave_the_former_ones_in_place(setup, fold
     assert daemon.asked().count(f"PUT {ROUTE}") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_real_command_speaks_tls_although_it_starts_without_ssl(daemon, url, tmp_path):
     daemon.answers[f"GET {ROUTE}"] = (200, STATE)
     secret = kubeapi.secret(tmp_path / "api")

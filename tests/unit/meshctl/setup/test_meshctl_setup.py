@@ -19,6 +19,7 @@ from meshctl.setup import files, join, ownaddress
 from meshctl.setup.interfaces import Address, Interface
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, decode, encode, new_key
+from tests.lab.labtools import long_except
 
 KEY = new_key(bytes(34))
 FOR_THIS_MACHINE = (
@@ -223,7 +224,7 @@ def test_a_directory_that_cannot_be_made_is_one_line(meshctl, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
-@pytest.mark.parametrize("mode", [0o755, 0o750])
+@pytest.mark.parametrize("mode", long_except([0o755, 0o750], 0o750))
 def test_a_directory_of_another_user_s_is_one_line_with_the_remedy(open_directory, opened, mode):
     etc = open_directory / "etc"
     etc.mkdir(mode=mode)

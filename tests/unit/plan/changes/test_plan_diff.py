@@ -412,7 +412,7 @@ def without_missing_veths(want, have):
     )
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=2 * settings().max_examples)
 @given(kernels(right=True), kernels())
 def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
     reachable = without_missing_veths(want, have)

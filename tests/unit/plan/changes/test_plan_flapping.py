@@ -138,6 +138,7 @@ def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
     assert ops.PutElement(lost, b"") not in held
 
 
+@pytest.mark.long
 def test_memory_is_bounded_where_everything_is_flushed():
     todo = [ops.PutNeigh(NeighKey("mo11111111", n.to_bytes(4, "big")), bytes(6)) for n in range(20_000)]
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo)

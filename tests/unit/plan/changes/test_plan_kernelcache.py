@@ -554,7 +554,7 @@ def compared(kernel):
     return msgspec.structs.replace(kernel, links=links)
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=2 * settings().max_examples)
 @given(st.lists(st.tuples(STEPS, st.booleans()), min_size=5, max_size=40))
 def test_any_changes_in_any_batches_end_where_a_fresh_computation_would(steps):
     world = World()

@@ -186,7 +186,7 @@ def test_what_cannot_be_laid_out_is_refused(subnets, line):
     assert caught.value.what == line
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("subnets", "ip_range", "first", "auto"),
     [
