@@ -117,6 +117,7 @@ class Worker:
         """Make the worker tear down its fixtures and exit."""
         if self.process.is_alive():
             os.kill(self.process.pid, signal.SIGINT)
+        self.connection.close()  # in case the running test swallows the interrupt
 
 
 class Recorder:
