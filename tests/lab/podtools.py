@@ -13,7 +13,8 @@ from tests.lab.cnitools import Runtime
 
 SUBNETS = ("--subnet", "10.244.0.0/24", "--subnet", "fd00:244::/64")
 PORT, NODE_PORT = 8080, 30080
-QUIET_S = 0.25  # after this time, a packet counts as dropped
+ARRIVAL_S = 15  # how long to wait for a packet that must arrive
+QUIET_S = 0.25  # how long to wait for a packet that must not
 
 
 @dataclass
@@ -90,15 +91,16 @@ def open_socket(ns, ip, kind):
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with netns.opened(f"/run/netns/{ns}") as there:
         made = netns.inside(there.fd, there.path, lambda: socket.socket(family, kind))
-    made.settimeout(15)
+    made.settimeout(ARRIVAL_S)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return made
 
 
-def passes(client_ns, ip, server_ns, port=PORT, kind=socket.SOCK_STREAM, via=0):
+def passes(client_ns, ip, server_ns, port=PORT, kind=socket.SOCK_STREAM, via=0, *, wait_s=ARRIVAL_S):
     """Return whether a request reaches ``port`` in a namespace. If it does, the reply must arrive too.
 
-    ``via`` is the port that the client calls, if that is another.
+    ``via`` is the port that the client calls, if that is another. Where a drop is expected, or the caller
+    polls, pass ``wait_s=QUIET_S``.
     """
     with open_socket(server_ns, ip, kind) as server, open_socket(client_ns, ip, kind) as client:
         ip, _, device = ip.partition("%")
@@ -109,10 +111,10 @@ def passes(client_ns, ip, server_ns, port=PORT, kind=socket.SOCK_STREAM, via=0):
             server.listen()
         client.setblocking(False)
         client.connect_ex((ip, via or port))
-        client.settimeout(15)
+        client.settimeout(ARRIVAL_S)
         if kind == socket.SOCK_DGRAM:
             client.send(b"?")
-        if not select.select([server], [], [], QUIET_S)[0]:
+        if not select.select([server], [], [], wait_s)[0]:
             return False
         if kind == socket.SOCK_DGRAM:
             server.sendto(b"!", server.recvfrom(9)[1])

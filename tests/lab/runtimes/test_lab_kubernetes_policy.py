@@ -11,7 +11,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshd.kernel.host import brnetfilter
-from tests.lab.podtools import NODE_PORT, PORT, open_socket, passes, pod_network, settle
+from tests.lab.podtools import NODE_PORT, PORT, QUIET_S, open_socket, passes, pod_network, settle
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")]
@@ -43,9 +43,9 @@ def policy(lab2, pods):
         one.json("policy", "rm", each["id"])
 
 
-def through_services(client, *servers):
+def through_services(client, *servers, **wait):
     return {
-        passes(client.ns, ip, each.ns, kind=kind)
+        passes(client.ns, ip, each.ns, kind=kind, **wait)
         for each in servers
         for ip in each.service_ips
         for kind in KINDS
@@ -56,12 +56,12 @@ def test_a_cluster_ip_is_judged_by_its_backend(lab2, pods, policy):
     client, near, far = pods.values()
     policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress")
     with promise("the policy lets no forbidden packet through"):
-        assert through_services(client, far) == {False}
+        assert through_services(client, far, wait_s=QUIET_S) == {False}
     assert {each["to"] for each in lab2.hosts[0].get("policy", "denied")["flows"]} == {"far.shop.pod"}
     policy("allow", "--from", "client.shop.pod", "--to", "io.kubernetes.pod.namespace=shop")
     assert through_services(client, near, far, client) == {True}
     with promise("the policy lets no forbidden packet through"):
-        assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM)
+        assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM, wait_s=QUIET_S)
 
 
 @pytest.mark.parametrize("allowed", [NODE_SERVICE, wires.address(2, 4)])
@@ -84,7 +84,7 @@ def test_the_clients_of_a_node_port_count_as_outside_and_not_as_hosts(lab2, pods
     policy("allow", "--from", "host", "--to", "*")
     assert all(passes(host.ns, ip, far.ns) for host in lab2.hosts for ip in (*far.ips, *far.service_ips))
     with promise("the policy lets no forbidden packet through"):
-        assert not any(passes(lab2.lan, ip, far.ns, via=NODE_PORT) for ip in entries)
+        assert not any(passes(lab2.lan, ip, far.ns, via=NODE_PORT, wait_s=QUIET_S) for ip in entries)
     assert {
         each["from_selector"]
         for each in lab2.hosts[0].get("policy", "denied")["flows"]

@@ -22,7 +22,17 @@ from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
 from tests.lab.cnitools import CniError, Runtime
 from tests.lab.labtools import long_except, lose_state
-from tests.lab.podtools import NODE_PORT, PORT, add_pod, open_socket, own_ips, passes, pod_network, settle
+from tests.lab.podtools import (
+    NODE_PORT,
+    PORT,
+    QUIET_S,
+    add_pod,
+    open_socket,
+    own_ips,
+    passes,
+    pod_network,
+    settle,
+)
 from tests.support.safety import promise
 from tests.support.watcher import FakeWatcher
 
@@ -67,10 +77,10 @@ class Site:
             wait_for("the update arrives", SETTLE_S, lambda host=host: marker in state(host)["policies"])
             assert not any(host.get("diff")[kind] for kind in ("missing", "stale"))
 
-    def reaches(self, client, server, family=0, port=PORT, kind=TCP, service=False):
+    def reaches(self, client, server, family=0, port=PORT, kind=TCP, service=False, **wait):
         server = self.pods[server]
         ip = (server.service_ips if service else server.ips)[family]
-        return passes(self.pods[client].ns, ip, server.ns, port, kind)
+        return passes(self.pods[client].ns, ip, server.ns, port, kind, **wait)
 
 
 def state(host):
@@ -114,9 +124,9 @@ def only(*groups, ports=(), blocks=()):
 
 @FAMILIES
 def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_service(site, family):
-    def verdicts():
+    def verdicts(**wait):
         return {
-            site.reaches("client", server, family, kind=kind, service=service)
+            site.reaches("client", server, family, kind=kind, service=service, **wait)
             for server, kind, service in [
                 ("near", TCP, True),
                 ("near", UDP, False),
@@ -129,13 +139,13 @@ def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_
     site.enforce(client=client, near=server, far=server)
     assert verdicts() == {True}
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("far", "client", family, kind=UDP)
+        assert not site.reaches("far", "client", family, kind=UDP, wait_s=QUIET_S)
     site.enforce(client=CLOSED, near=server, far=server)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert verdicts() == {False}
+        assert verdicts(wait_s=QUIET_S) == {False}
     site.enforce(client=client, near=CLOSED, far=CLOSED)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert verdicts() == {False}
+        assert verdicts(wait_s=QUIET_S) == {False}
 
 
 @pytest.mark.long
@@ -150,15 +160,13 @@ def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
     site.enforce(far=Policy(ingress), client=Policy(egress=egress))
     assert site.reaches("client", "far", family), client
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("near", "far", family)
-        assert not site.reaches("client", "far", 1 - family)
-        assert not site.reaches("client", "far", family, kind=UDP)
-    ports = [
-        port for port in (999, 1000, 1500, 1900, 1901) if site.reaches("client", "far", family, port, UDP)
-    ]
-    with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not {999, 1901} & {*ports}
-    assert ports == [1000, 1500, 1900]
+        assert not site.reaches("near", "far", family, wait_s=QUIET_S)
+        assert not site.reaches("client", "far", 1 - family, wait_s=QUIET_S)
+        assert not site.reaches("client", "far", family, kind=UDP, wait_s=QUIET_S)
+        for port in (999, 1901):
+            assert not site.reaches("client", "far", family, port, UDP, wait_s=QUIET_S)
+    for port in (1000, 1500, 1900):
+        assert site.reaches("client", "far", family, port, UDP), port
 
 
 @pytest.mark.long
@@ -170,13 +178,13 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
         assert passes(two.ns, ips[family], far.ns)
     assert site.reaches("far", "far", family, service=True)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not passes(one.ns, far.ips[family], far.ns)
+        assert not passes(one.ns, far.ips[family], far.ns, wait_s=QUIET_S)
     entry = wires.address(two.number, 6 if family else 4)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
+        assert not passes(site.lab.lan, entry, far.ns, via=NODE_PORT, wait_s=QUIET_S)
     for ip in (entry, own_ips(two)[family]):
         with promise("NetworkPolicy lets no forbidden packet through"):
-            assert not passes(far.ns, ip, two.ns, kind=UDP)
+            assert not passes(far.ns, ip, two.ns, kind=UDP, wait_s=QUIET_S)
     site.enforce(
         far=Policy(only(blocks=(Block(entry + ("/64" if family else "/24")),)), only(blocks=ANYWHERE))
     )
@@ -186,19 +194,19 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
 
 @pytest.mark.long
 def test_link_local_addresses_do_not_get_around_a_policy(site):
-    def reaches():
+    def reaches(**wait):
         mac = endpoint(site.lab.hosts[0], "near")["mac"]
         ip = socket.inet_ntop(socket.AF_INET6, link_local(bytes.fromhex(mac.replace(":", ""))))
-        return passes(site.pods["client"].ns, f"{ip}%eth0", site.pods["near"].ns, kind=UDP)
+        return passes(site.pods["client"].ns, f"{ip}%eth0", site.pods["near"].ns, kind=UDP, **wait)
 
     site.enforce()
     assert reaches()
     site.enforce(near=Policy(ingress=()))
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not reaches()
+        assert not reaches(wait_s=QUIET_S)
     site.enforce(client=Policy(egress=()))
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not reaches()
+        assert not reaches(wait_s=QUIET_S)
 
 
 @pytest.mark.long
@@ -243,9 +251,9 @@ def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(si
     )
     far, job = site.pods["far"], add_pod(site.lab, one, "job", 7, uid="first")
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not passes(site.pods["near"].ns, job.ips[0], job.ns, kind=UDP)
+        assert not passes(site.pods["near"].ns, job.ips[0], job.ns, kind=UDP, wait_s=QUIET_S)
     assert endpoint(one, "job")["labels"]["app"] == "batch"
-    wait_for("the pod gets through", SETTLE_S, lambda: passes(job.ns, far.ips[0], far.ns))
+    wait_for("the pod gets through", SETTLE_S, lambda: passes(job.ns, far.ips[0], far.ns, wait_s=QUIET_S))
     Runtime(one, "pods").delete("pod7")
     with pytest.raises(CniError, match="are not known") as refused:
         add_pod(site.lab, one, "job", 8, uid="second")
@@ -254,7 +262,7 @@ def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(si
     successor = add_pod(site.lab, one, "job", 9, uid="second", more=f"IP={job.ips[0]}")
     settle(site.lab)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not passes(successor.ns, far.ips[0], far.ns)
+        assert not passes(successor.ns, far.ips[0], far.ns, wait_s=QUIET_S)
     assert passes(site.pods["near"].ns, job.ips[0], successor.ns)
     Runtime(one, "pods").delete("pod9")
 
@@ -270,12 +278,12 @@ def test_isolated_pods_stay_closed_without_their_rules_and_a_restart_needs_no_wa
     one.kill()
     one.run("nft", command)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("client", "far", kind=UDP)
-        assert not site.reaches("far", "near", kind=UDP)
+        assert not site.reaches("client", "far", kind=UDP, wait_s=QUIET_S)
+        assert not site.reaches("far", "near", kind=UDP, wait_s=QUIET_S)
     one.start()
-    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
+    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near", wait_s=QUIET_S))
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("client", "far", kind=UDP)
+        assert not site.reaches("client", "far", kind=UDP, wait_s=QUIET_S)
     assert state(one)["age_s"] > 0
     watcher.start()
     subprocess.run(one.argv("nft", "-f", "-"), input=proxy * ("flush" in command), text=True, check=True)
@@ -292,7 +300,7 @@ def test_the_barrier_stays_while_neither_the_saved_rules_nor_the_watcher_are_the
     one.start()
     raised(one, "no NetworkPolicy rules yet")
     one.run("nft", "delete table inet meshd_podpolicy; delete table bridge meshd_podpolicy")
-    reached = site.reaches("client", "near", kind=UDP)
+    reached = site.reaches("client", "near", kind=UDP, wait_s=QUIET_S)
     watcher.start()
     with promise("NetworkPolicy lets no forbidden packet through"):
         assert not reached
@@ -307,11 +315,11 @@ def test_a_node_that_lost_its_state_keeps_its_pods_isolated(site):
     lose_state(one)
     one.start()
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("client", "near", kind=UDP)
+        assert not site.reaches("client", "near", kind=UDP, wait_s=QUIET_S)
     settle(site.lab)
     with promise("NetworkPolicy lets no forbidden packet through"):
-        assert not site.reaches("client", "near", kind=UDP)
-    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near"))
+        assert not site.reaches("client", "near", kind=UDP, wait_s=QUIET_S)
+    wait_for("the allowed pod gets through", SETTLE_S, lambda: site.reaches("far", "near", wait_s=QUIET_S))
 
 
 @pytest.mark.long
