@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 
 class BrokenPromiseError(AssertionError):
     """A check of a safety promise failed."""
@@ -17,5 +19,5 @@ def promise(what: str) -> Iterator[None]:
     """
     try:
         yield
-    except Exception as error:
+    except (Exception, pytest.fail.Exception) as error:
         raise BrokenPromiseError(f"{what}: {error}") from error

@@ -98,6 +98,10 @@ FINAL = {
     "crashed command": (failing(how=f"raise RuntimeError(traceback({BUG!r}))"), "unexpected exception"),
     "bug in this process": (failing(how=BUG), "unexpected exception"),
     "safety promise": (failing(how="with promise('no clear text'): assert False"), "a safety promise"),
+    "missing refusal": (
+        failing(how="with promise('one owner'), pytest.raises(OSError): pass"),
+        "a safety promise",
+    ),
     "safety promise in a task": (failing(how=IN_A_GROUP), "a safety promise"),
     "dead worker": (failing(how="os._exit(0)"), "its worker died"),
 }

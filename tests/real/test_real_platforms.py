@@ -1,0 +1,35 @@
+"""The demo, as `make demo` runs it, on Debian 13 and on Debian 12's own kernel."""
+
+import subprocess
+import sys
+
+import pytest
+
+from meshctl.lab.demo import STEPS, Demo
+from tests.platforms.common import CHECKOUT
+from tests.support.safety import promise
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
+
+POLICY_STEP = 2 + STEPS.index(Demo.policy)  # step 1 starts the lab
+PLATFORM = '. /etc/os-release; echo "$PRETTY_NAME on Linux $(uname -r)"'
+
+
+@pytest.mark.parametrize("platform", ["6.1", "debian13"])
+def test_the_demo_passes(platform, record_property):
+    script = f"{PLATFORM}; exec python -m meshctl.lab.demo"
+    command = [sys.executable, "-m", "tests.platforms", platform, "sh", "-c", script]
+    with subprocess.Popen(
+        command, cwd=CHECKOUT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+    ) as process:
+        try:
+            output = process.communicate()[0]
+        finally:
+            process.terminate()  # unlike a kill, this lets it stop the guest
+    print(output)
+    with promise("the demo's policy admits only the allowed client"):
+        assert f"demo: step {POLICY_STEP} failed" not in output
+    assert process.returncode == 0, output.splitlines()[-3:]
+    record_property(
+        "figure", next(f"the demo ran on {line}" for line in output.splitlines() if "on Linux" in line)
+    )
