@@ -40,8 +40,7 @@ demo: setup  ## run a three-host cluster on this machine and explain each step
 quick: setup-test  ## run the unit tests, except property tests and tests marked slow
 	@$(PYTEST) --workers=2 -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
-# Eight workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
-# puts the short unit tests last, so that all workers finish together.
+# Eight workers keep two cores busy, because lab tests often wait.
 test: setup-test  ## run the test suite, without the long tests
 	@$(PYTEST) --workers=8 $(ARGS)
 

@@ -1,7 +1,7 @@
 """``pytest --workers N`` collects the tests once, then forks N processes that each run one file at a time.
 
-Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Files are handed out
-in the order of collection. The tests of a file share a worker, and so their module-scoped fixtures.
+Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Quick files are
+handed out last, so that all workers finish together. The tests of a file share a worker, and so their module-scoped fixtures.
 tests/retries.py chooses the failed files that are then run again.
 """
 
@@ -14,7 +14,7 @@ from multiprocessing.connection import wait
 
 import pytest
 
-from tests.retries import Retries
+from tests.retries import Retries, uses_real_processes
 
 
 def pytest_addoption(parser):
@@ -33,7 +33,7 @@ def pytest_runtestloop(session):
         files.setdefault(item.path, []).append(item)
     retries = Retries(session.config)
     try:
-        run(session, list(files.values()), retries)
+        run(session, sorted(files.values(), key=is_quick), retries)
         for path in retries.files_to_run_again():
             run(session, [files[path]], retries)
     finally:
@@ -41,6 +41,10 @@ def pytest_runtestloop(session):
     if session.shouldfail:
         raise session.Failed(session.shouldfail)
     return True
+
+
+def is_quick(tests):
+    return not any(uses_real_processes(test) or test.get_closest_marker("slow") for test in tests)
 
 
 def run(session, files, retries):

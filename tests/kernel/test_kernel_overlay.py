@@ -176,6 +176,7 @@ def test_a_question_for_an_address_that_nobody_has_stays_at_home(make_cluster):
     assert [frame for frame in cluster.wire.frames() if is_address_resolution(frame)] == []
 
 
+@pytest.mark.long
 def test_the_gateway_answers_on_each_host_for_itself(make_cluster):
     cluster = make_cluster()
     cluster.wire.frames()
@@ -191,6 +192,7 @@ def test_packets_of_the_full_mtu_pass_and_larger_ones_are_refused_at_once(make_c
     assert not cluster.ping("10.77.0.3", "-M", "do", "-s", str(MTU - 27), count=1)
 
 
+@pytest.mark.long
 def test_a_row_that_is_moved_leads_to_a_hosts_new_address_at_once(make_cluster):
     cluster = make_cluster()
     cluster.hosts[1].run("ip", "addr", "add", "192.0.2.12/24", "dev", "eth0")

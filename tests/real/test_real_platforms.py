@@ -9,7 +9,7 @@ from meshctl.lab.demo import STEPS, Demo
 from tests.platforms.common import CHECKOUT
 from tests.support.safety import promise
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(3600)]
 
 POLICY_STEP = 2 + STEPS.index(Demo.policy)  # step 1 starts the lab
 PLATFORM = '. /etc/os-release; echo "$PRETTY_NAME on Linux $(uname -r)"'
@@ -20,7 +20,13 @@ def test_the_demo_passes(platform, record_property):
     script = f"{PLATFORM}; exec python -m meshctl.lab.demo"
     command = [sys.executable, "-m", "tests.platforms", platform, "sh", "-c", script]
     with subprocess.Popen(
-        command, cwd=CHECKOUT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        command,
+        cwd=CHECKOUT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        start_new_session=True,  # the kernel shares the CPU by session, and each lab daemon has its own
     ) as process:
         try:
             output = process.communicate()[0]

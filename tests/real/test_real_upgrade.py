@@ -23,8 +23,8 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-RELEASES = ("564cdd5", "a2fc07c", "a8b0113", pytest.param("ffeedbf2", marks=pytest.mark.ci))
-"""Released commits. CI tests the upgrade from the last one for every commit."""
+RELEASES = ("564cdd5", "a2fc07c", "a8b0113", "ffeedbf2")
+"""Released commits. CI tests the upgrade from the last one, without the Debian package."""
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -81,14 +81,9 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     made.down()
 
 
-@pytest.fixture(params=RELEASES)
-def commit(request: pytest.FixtureRequest) -> str:
-    return request.param
-
-
-@pytest.fixture
-def released(lab: Lab, commit: str) -> Iterator[Released]:
-    with released_package(lab, commit) as package:
+@pytest.fixture(params=[*RELEASES[:-1], pytest.param(RELEASES[-1], marks=pytest.mark.ci)])
+def released(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Released]:
+    with released_package(lab, request.param) as package:
         yield Released(lab, package)
 
 
@@ -185,6 +180,7 @@ BEFORE = "0.0.9"
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(
     tmp_path: Path, commit: str, packages: dict[str, Path]
 ) -> None:

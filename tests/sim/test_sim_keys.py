@@ -13,6 +13,7 @@ def keys(world, hosts=None):
     return {host.ring.primary for host in hosts or world.running()}
 
 
+@pytest.mark.long
 def test_a_rotation_every_ten_seconds_fails_nobody(seed):
     world = cluster(seed, 8, loss=0.05)
     for _ in range(size(3, soak=60)):

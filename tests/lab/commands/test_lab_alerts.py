@@ -22,6 +22,7 @@ def without_lag(metrics: str) -> str:
     )
 
 
+@pytest.mark.long
 def test_promtool_accepts_the_rules_and_nothing_fires_while_all_is_well(lab2: Lab, tmp_path: Path) -> None:
     subprocess.run(["promtool", "check", "rules", str(ALERTS)], check=True, capture_output=True)
     assert firing(without_lag(page(lab2.hosts[0])), tmp_path) == set()

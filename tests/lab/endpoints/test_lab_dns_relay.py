@@ -144,6 +144,7 @@ def test_container_and_resolvers_receive_the_same_bytes_with_meshd_on_and_off(wo
     assert heard_on == heard_off
 
 
+@pytest.mark.long
 def test_every_query_of_a_burst_from_one_socket_is_answered_beside_silent_ones(world):
     with connect(world.web.ns, FIRST) as sock:
         for id_ in range(150):

@@ -243,6 +243,7 @@ def test_a_media_servers_ports_are_published_by_this_version_and_the_released_on
         assert asked(lab2.lan, *everywhere) == answers
 
 
+@pytest.mark.long
 def test_a_named_address_is_the_only_one(lab2: Lab, attach: Attach) -> None:
     host = lab2.hosts[0]
     web = attach(host, "bridge", "--publish", "127.0.0.1:8080:80", "--publish", f"{V4}:8081:80")

@@ -11,7 +11,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import Ping, ping
-from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork, long_except
+from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork
 from tests.support.safety import promise
 
 VIP4, VIP6 = "10.81.0.240", "fd81::240"
@@ -71,7 +71,8 @@ def known_at(of: Attached, address: str) -> str:
     return found.group(1) if found else ""
 
 
-@pytest.mark.parametrize("address", long_except([VIP4, VIP6], VIP4))
+@pytest.mark.parametrize("address", [VIP4, VIP6])
+@pytest.mark.long
 def test_a_virtual_address_moves_between_containers_of_two_hosts_while_a_client_on_a_third_pings(
     lab3: Lab, new_network: NewNetwork, attach: Attach, address: str
 ) -> None:

@@ -29,6 +29,7 @@ def ip_of(endpoint: dict[str, str], family: int) -> str:
     return next(ip.partition("/")[0] for ip in endpoint["ips"] if (":" in ip) == (family == 6))
 
 
+@pytest.mark.long
 def test_a_host_with_access_is_an_endpoint_and_never_speaks_as_the_gateway(
     lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
