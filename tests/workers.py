@@ -1,8 +1,8 @@
 """``pytest --workers N`` collects the tests once, then forks N processes that each run one file at a time.
 
 Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Quick files are
-handed out last, so that all workers finish together. The tests of a file share a worker, and so their module-scoped fixtures.
-tests/retries.py chooses the failed files that are then run again.
+handed out last, so that all workers finish together. The tests of a file share a worker, and so their module-scoped
+fixtures. tests/retries.py chooses the failed files that are then run again.
 """
 
 import multiprocessing

@@ -76,7 +76,7 @@ def quick() -> list[Job]:
 
 
 def full() -> list[Job]:
-    """Return all jobs. tests/real/test_real_platforms.py runs the demo on Debian 13 and Linux 6.1."""
+    """Return the long jobs. The demo on Debian 13 and Linux 6.1 is in tests/real."""
     labs = (*LONG_PYTEST, "-m", "guest", *_labs_with_guest_marker())
     kernel_tests = (*LONG_PYTEST, "tests/kernel")
     readme = (*LONG_PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")

@@ -1,22 +1,18 @@
-"""The demo, as `make demo` runs it, on Debian 13 and on Debian 12's own kernel."""
+"""Runs the demo on another platform. Each platform has its own test file, so that they run side by side."""
 
 import subprocess
 import sys
-
-import pytest
 
 from meshctl.lab.demo import STEPS, Demo
 from tests.platforms.common import CHECKOUT
 from tests.support.safety import promise
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(3600)]
-
 POLICY_STEP = 2 + STEPS.index(Demo.policy)  # step 1 starts the lab
 PLATFORM = '. /etc/os-release; echo "$PRETTY_NAME on Linux $(uname -r)"'
 
 
-@pytest.mark.parametrize("platform", ["6.1", "debian13"])
-def test_the_demo_passes(platform, record_property):
+def run_demo(platform: str) -> str:
+    """Fail unless the demo passes. Return a line that names the distribution and the kernel."""
     script = f"{PLATFORM}; exec python -m meshctl.lab.demo"
     command = [sys.executable, "-m", "tests.platforms", platform, "sh", "-c", script]
     with subprocess.Popen(
@@ -34,8 +30,6 @@ def test_the_demo_passes(platform, record_property):
             process.terminate()  # unlike a kill, this lets it stop the guest
     print(output)
     with promise("the demo's policy admits only the allowed client"):
-        assert f"demo: step {POLICY_STEP} failed" not in output
+        assert f"demo: step {POLICY_STEP} failed" not in output, output.splitlines()[-3:]
     assert process.returncode == 0, output.splitlines()[-3:]
-    record_property(
-        "figure", next(f"the demo ran on {line}" for line in output.splitlines() if "on Linux" in line)
-    )
+    return next(f"the demo ran on {line}" for line in output.splitlines() if "on Linux" in line)
