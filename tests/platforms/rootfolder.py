@@ -10,11 +10,13 @@ from tests.platforms.common import call
 INSIDE = Path("/srv/meshd")
 """Where the checkout is inside the root folder."""
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
+MIRROR_SETTINGS = ("Acquire::http", "Acquire::https", "Acquire::Check-Valid-Until", "Acquire::Check-Date")
+"""The apt settings that a root folder takes over with this machine's mirror, which may be a dated snapshot."""
 
 
 def bootstrap(folder: Path, release: str, sources: Sequence[str], packages: Sequence[str] = ()) -> None:
     """Install apt and ``packages`` into a folder. ``sources`` are lines of sources.list."""
-    settings = call("apt-config", "dump", "--no-empty", "Acquire::http", "Acquire::https").splitlines()
+    settings = call("apt-config", "dump", "--no-empty", *MIRROR_SETTINGS).splitlines()
     call(
         "unshare", "--mount", "--propagation", "private",  # an interrupted build leaves no mounts behind
         "mmdebstrap", "--variant=apt", f"--include={','.join(['mount', *packages])}",  # enter-root needs mount

@@ -57,24 +57,21 @@ def aliases(compose: Compose) -> list[str]:
 @pytest.fixture
 def composed(tmp_path: Path) -> Iterator[list[Compose]]:
     """Two engines that both know network blue."""
-    lab = Lab.up(2, tmp_path / "lab")
-    engines = [Engine(host, tmp_path / "docker" / host.name) for host in lab.hosts]
     file = tmp_path / "compose.yaml"
     create, text = documented()
     file.write_text(text)
-    try:
+    with ExitStack() as stack:
+        lab = Lab.up(2, tmp_path / "lab")
+        stack.callback(lab.down)
         lab.hosts[0].json(*create)
         lab.hosts[1].wait_network("blue")
-        with ExitStack() as stack:
-            for engine in engines:
-                engine.up()
-                engine.join("blue")
-                stack.enter_context(engine.names_are_read())
-            yield [Compose(engine, file) for engine in engines]
-    finally:
+        engines = [Engine(host, tmp_path / "docker" / host.name) for host in lab.hosts]
         for engine in engines:
-            engine.down()
-        lab.down()
+            stack.callback(engine.down)
+            engine.up()
+            engine.join("blue")
+            stack.enter_context(engine.names_are_read())
+        yield [Compose(engine, file) for engine in engines]
 
 
 @pytest.mark.conforms(
