@@ -68,6 +68,7 @@ def test_the_packet_that_is_compared_with_leaves_the_card_nothing_to_compute(mak
         each.run("ip", "link", "set", "eth0", "up")
     for each, address in zip((one, two), addresses, strict=True):
         each.run("ip", "addr", "add", f"{address}/{64 if ':' in address else 24}", "dev", "eth0", "nodad")
+    one.run("ping", "-c", "1", "-w", "25", addresses[1])  # a new IPv6 address can miss the first solicitation
     source, target = (ipaddress.ip_address(address).packed for address in addresses)
     with two.call(socket.socket, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL)) as tap:
         tap.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
