@@ -55,8 +55,9 @@ def _acceleration() -> Iterator[None]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Start the fork servers before the workers, which then share them."""
-    normally = any(os.environ.get(name) == "1" for name in ("MESHD_NO_FORK", "MESHD_REAL", "MESHD_SOAK"))
+    normally = any(os.environ.get(name) == "1" for name in ("MESHD_NO_FORK", "MESHD_SOAK"))
     normally &= os.environ.get("MESHD_RECORD") != "1"  # only a forked daemon records its traces
+    normally |= any(item.get_closest_marker("alone") for item in session.items)  # they measure memory
     needed = any(item.get_closest_marker("lab") for item in session.items)
     needed &= not session.config.option.collectonly
     with forked.programs() if needed and not normally else nullcontext():

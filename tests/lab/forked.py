@@ -5,7 +5,7 @@ A forked daemon has the same namespaces, mounts, user and capabilities as any ot
 
 - a daemon with its own package, or with variables for the Python interpreter;
 - the commands in NOT_FORKED, and anything started with ``host.run``;
-- everything in `make test-real` and `make soak`, or if MESHD_NO_FORK=1.
+- everything in a run without lab tests, in `make test-real-large` and `make soak`, or if MESHD_NO_FORK=1.
 """
 
 import json
