@@ -16,7 +16,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from meshctl.lab import wires
@@ -40,7 +40,7 @@ ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,
 """
 """A drop-in for the unit of a container runtime: systemd-nspawn mounts the control groups read-only."""
 BOOT_S = 180.0  # a boot ends only when Docker has started its containers
-LOOK_EVERY_S = 0.02
+POLL_S, POLL_MAX_S = 0.1, 1.0  # most polls start a command, which competes with the work that they wait for
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
 
 ENTER = """
@@ -234,7 +234,12 @@ class BootedHost:
     def remove(self) -> None:
         """Stop and leave nothing behind."""
         self.pull_the_plug()
-        self._journal()
+        try:
+            self._journal()
+        finally:
+            self._remove_mount_and_cgroups()
+
+    def _remove_mount_and_cgroups(self) -> None:
         subprocess.run(["umount", "--lazy", str(self.root)], check=False)
         for tree in Path("/sys/fs/cgroup").glob(f"*/{self.machine}"):
             for folder, _, _ in os.walk(tree, topdown=False):
@@ -274,16 +279,18 @@ class BootedLan:
             raise
 
     def remove(self) -> None:
-        """Take all hosts, the LAN and the folders away."""
-        for host in self.hosts:
-            host.remove()
-        wires.remove(self.id)
-        shutil.rmtree(self.scratch, ignore_errors=True)
+        """Remove all hosts, the LAN and the folders, even if one of these steps fails."""
+        with ExitStack() as steps:
+            steps.callback(shutil.rmtree, self.scratch, ignore_errors=True)
+            steps.callback(wires.remove, self.id)
+            for host in self.hosts:
+                steps.callback(host.remove)
 
 
 def wait_for(what: str, holds: Callable[[], bool], seconds: float) -> None:
     """Wait until ``holds`` does. Fails naming ``what``."""
-    until = time.monotonic() + seconds
+    began = time.monotonic()
     while not holds():
-        assert time.monotonic() < until, f"{what}: not within {seconds:.0f} s"
-        time.sleep(LOOK_EVERY_S)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"{what}: not within {seconds:.0f} s"
+        time.sleep(min(max(waited / 10, POLL_S), POLL_MAX_S))

@@ -4,6 +4,7 @@ and pings between them. Decides nothing of how a host is booted."""
 import json
 import os
 import re
+import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -13,7 +14,10 @@ from typing import Any
 
 from booted import ROOT, BootedHost, BootedLan, wait_for
 
-VERSION, NEXT = "0.1.0", "0.1.1"
+from tests.lab.labtools import unpack_released
+from tests.platforms.common import cached
+
+EARLIER, VERSION, NEXT = "0.0.9", "0.1.0", "0.1.1"
 NETWORK = "blue"
 PING_EVERY_S = 0.01
 UNIT_S = 30.0
@@ -38,6 +42,17 @@ def build(version: str, folder: Path, sources: Path = ROOT) -> Path:
     )
     assert done.returncode == 0, done.stderr
     return Path(done.stdout.split()[-1])
+
+
+def released_deb(commit: str) -> Path:
+    """Return the package of a released commit, building it on first use. Its version is EARLIER."""
+
+    def fill(folder: Path) -> None:
+        unpack_released(folder / "sources", commit=commit)
+        build(EARLIER, folder, folder / "sources")
+        shutil.rmtree(folder / "sources")
+
+    return next(cached(f"deb-{commit}", fill).glob("*.deb"))
 
 
 def install(host: BootedHost, package: Path) -> str:

@@ -12,15 +12,14 @@ from bootedmesh import (
     Container,
     another_process,
     ask,
-    build,
     form,
     install,
     main_pid,
+    released_deb,
     wait_ready,
 )
 
 from meshctl.lab import wires
-from tests.lab.labtools import unpack_released
 from tests.support.acceleration import WITHOUT_ACCELERATION, accelerate, is_fast, is_silent, state, talk
 from tests.support.lab_services import PROTOCOLS
 from tests.support.safety import promise
@@ -108,9 +107,8 @@ def goes_on(client):
     assert set(client.said) == {"."}
 
 
-def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_package(tmp_path, packages):
-    unpack_released(tmp_path / "released", commit=WITHOUT_ACCELERATION)
-    earlier = build("0.0.9", tmp_path, tmp_path / "released")
+def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_package(packages):
+    earlier = released_deb(WITHOUT_ACCELERATION)
     with ExitStack() as stack:
         lan = BootedLan(2)
         stack.callback(lan.remove)

@@ -7,16 +7,14 @@ import json
 import select
 import socket
 import time
-from pathlib import Path
 
 import pytest
 from booted import BootedLan, wait_for
-from bootedmesh import UNIT_S, VERSION, ask, build, install, wait_in_sync, wait_ready
+from bootedmesh import UNIT_S, VERSION, ask, install, released_deb, wait_in_sync, wait_ready
 from realdocker import image
 
 from meshctl.lab import wires
 from meshctl.namespaces.netns import inside
-from tests.lab.labtools import unpack_released
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -236,11 +234,8 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
         meshed.becomes(OWN, both("lan>8081"))
 
 
-def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(
-    packages, archive, tmp_path: Path
-):
-    unpack_released(tmp_path / "released", commit="a8b0113")
-    old = build("0.0.9", tmp_path, tmp_path / "released")
+def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(packages, archive):
+    old = released_deb("a8b0113")
     with sites(1, 26) as (site,):
         host = site.host
         install(host, old)

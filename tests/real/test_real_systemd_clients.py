@@ -4,9 +4,8 @@ from pathlib import Path
 
 import pytest
 from booted import BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, NEXT, UNIT_S, VERSION, Container, ask, build, form, install, wait_ready
+from bootedmesh import NETWORK, NEXT, UNIT_S, VERSION, Container, ask, form, install, released_deb, wait_ready
 
-from tests.lab.labtools import unpack_released
 from tests.support.laptop import laptop_on
 from tests.support.safety import promise
 
@@ -23,8 +22,7 @@ def helper_pid(host: BootedHost) -> int:
 def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade(
     tmp_path: Path, packages: dict[str, Path]
 ) -> None:
-    unpack_released(tmp_path / "released", commit=WITHOUT_CLIENTS)
-    old = build("0.0.9", tmp_path, tmp_path / "released")
+    old = released_deb(WITHOUT_CLIENTS)
     lan = BootedLan(2, ["wireguard-go"])
     try:
         form(lan, packages[VERSION])

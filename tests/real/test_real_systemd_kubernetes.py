@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from booted import BootedLan, wait_for
-from bootedmesh import build, install, wait_ready
+from bootedmesh import VERSION, install, wait_ready
 
 from tests.support import kubeapi
 
@@ -28,7 +28,7 @@ def host():
 
 
 @pytest.mark.remedy("networkpolicy-stale")
-def test_the_watcher_runs_as_its_own_user_from_the_setup_until_the_teardown(host, tmp_path):
+def test_the_watcher_runs_as_its_own_user_from_the_setup_until_the_teardown(host, packages, tmp_path):
     def current():
         get = "import meshctl.client as c; print(c.Client('/run/meshd/api.sock').get('kubernetes', 'policy'))"
         state = host.sh(f'PYTHONPATH=/usr/lib/meshd python3 -c "{get}"')
@@ -45,7 +45,7 @@ def test_the_watcher_runs_as_its_own_user_from_the_setup_until_the_teardown(host
         host.put(file, f"/root/{file.name}")
     host.write("/root/secret.json", kubeapi.secret(tmp_path / "api"))
     host.sh(SERVE)
-    install(host, build("0.1.0", tmp_path))
+    install(host, packages[VERSION])
     host.run("meshctl", "init")
     wait_ready(host)
     host.run("meshctl", "network", "create", "pods", "--kubernetes")

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 from booted import ROOT, BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, VERSION, Container, build, form, wait_in_sync, wait_ready
+from bootedmesh import NETWORK, UNIT_S, VERSION, Container, form, wait_in_sync, wait_ready
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -20,7 +20,7 @@ MAC_IS_RANDOM, MAC_WAS_SET = "1", "3"  # addr_assign_type in sysfs
 
 
 @pytest.fixture(scope="module")
-def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedLan]:
+def lan(packages) -> Iterator[BootedLan]:
     """Two booted hosts; the second resolves by systemd-resolved."""
     made = BootedLan(2, ["systemd-resolved", "dnsmasq-base"])
     try:
@@ -34,7 +34,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedLan]:
         second.sh(
             "systemctl restart systemd-resolved; ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf"
         )
-        form(made, build(VERSION, tmp_path_factory.mktemp("deb")))
+        form(made, packages[VERSION])
         yield made
     finally:
         made.remove()

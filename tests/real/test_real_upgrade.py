@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 from booted import BootedLan
-from bootedmesh import VERSION, ask, build, form, install, pinged, wait_alive, wait_in_sync, wait_ready
+from bootedmesh import VERSION, ask, form, install, pinged, released_deb, wait_alive, wait_in_sync, wait_ready
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.cnitools import Runtime
-from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package, unpack_released
+from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -175,17 +175,12 @@ def test_hosts_of_both_versions_join_by_each_others_tokens(lab: Lab, released: R
     agree(lab.hosts)
 
 
-BEFORE = "0.0.9"
-"""What the released version's package is called here: apt goes by numbers."""
-
-
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("commit", RELEASES)
 def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(
-    tmp_path: Path, commit: str, packages: dict[str, Path]
+    commit: str, packages: dict[str, Path]
 ) -> None:
-    unpack_released(tmp_path / "released", commit=commit)
-    old = build(BEFORE, tmp_path, tmp_path / "released")
+    old = released_deb(commit)
     new = packages[VERSION]
     lan = BootedLan(2)
     try:
