@@ -163,6 +163,11 @@ IN_CONTAINERS = {
         "near: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
         "near: sysctl -w net.ipv4.conf.all.arp_ignore=0", "near answers no ARP", NEAR,
     ),
+    "near ignores arp, but its host knows it": Breakage(  # near's request for the gateway's MAC then teaches web
+        "host1: ip neigh replace {near} lladdr {near_mac} dev {bridge} nud reachable\nnear: ip neigh flush all\n"
+        "near: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
+        "near: sysctl -w net.ipv4.conf.all.arp_ignore=0", "near answers no ARP", NEAR,
+    ),
     "near route back": added("near", "ip route add blackhole {web}", "near discards packets to {web}", NEAR),
     "near legacy reset": iptables(
         "near", "iptables-legacy", "filter", "INPUT -p tcp -j REJECT --reject-with tcp-reset", "near drops .*chain INPUT",
