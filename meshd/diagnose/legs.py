@@ -235,7 +235,7 @@ class Way:
             leg = replace(self.on_host(sender, Part.VETH, NO_HOOKS), what=f"{sender.name}'s packets")
             arp = path.seen(sender, f"{self.direction}_arp")
             # The host's own probe makes the receiver ask for the gateway's MAC. That request can teach the
-            # sender the receiver's MAC, so the host may see packets that were stuck during the earlier survey.
+            # sender the receiver's MAC, so the host may see packets that were stuck during the survey.
             route = path.container(sender).routes.get("out")
             was_unresolved = route is not None and route.neighbour == "failed"
             yield replace(leg, stalled="port_in" not in left.stages or was_unresolved, queue=port, arp=arp)
