@@ -29,6 +29,8 @@ from meshctl.lab.host import Host
 SERVER = Path(__file__).with_name("forkserver.py")
 NOT_FORKED = {"lab", "install", "uninstall"}
 """Commands that start daemons, or look at how they were installed."""
+ARGUMENTS_MAX = 1000
+"""A longer command line may not fit into one message to the fork server."""
 
 
 class Child:
@@ -117,7 +119,9 @@ def programs():
         normal_meshctl, normal_start = Host.meshctl, daemon.start
 
         def meshctl(host, *args):
-            return normal_meshctl(host, *args) if NOT_FORKED & {*args} else run_command(commands, host, args)
+            if NOT_FORKED & {*args} or len(args) > ARGUMENTS_MAX:
+                return normal_meshctl(host, *args)
+            return run_command(commands, host, args)
 
         def start(keeper, host_dir, config, log, *, mounts, package=None, manager=None):
             if package or (manager and any(name.startswith("PYTHON") for name in manager.environment)):
