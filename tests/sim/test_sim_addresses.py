@@ -218,8 +218,8 @@ WITHOUT = {
     "confirmers beside a released host": (
         confirm, "exempt_hosts", lambda members, gone: {member.id for member in members}, "duplicate",
     ),
-    "the heir's comparison with all members": (Node, "unheard", lambda self, now: [], "duplicate"),
-    "the check after a reboot": (Freshness, "doubt", lambda self, now: None, "duplicate"),
+    "the heir's comparison with all members": (Node, "uncompared_members", lambda self, now: [], "duplicate"),
+    "the check after a reboot": (Freshness, "require_comparison", lambda self, now: None, "duplicate"),
 }  # fmt: skip
 
 

@@ -43,10 +43,10 @@ def outlives_the_key(self, token, now_ms, host=b"", ended=Gate.why_token_invalid
 
 WITHOUT = {
     "the roll of hosts": (Authority, "has_key", lambda self, host, key: True, "1:"),
-    "tokens that end with their key": (Gate, "ended", outlives_the_key, "1:"),
-    "withdrawal of records": (Authority, "stands", lambda self, item: True, "2:"),
+    "tokens that end with their key": (Gate, "why_token_invalid", outlives_the_key, "1:"),
+    "withdrawal of records": (Authority, "is_valid", lambda self, item: True, "2:"),
     "witnesses of a forget": (Dismissal, "_witnesses", lambda self: [], "2: host"),
-    "the heir's comparison with all members": (Node, "unheard", lambda self, now: [], "2: index"),
+    "the heir's comparison with all members": (Node, "uncompared_members", lambda self, now: [], "2: index"),
     "expulsions that outlive the operator's key": (
         Authority,
         "is_expulsion",
