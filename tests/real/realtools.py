@@ -64,7 +64,7 @@ class Image:
             tar.add(rootfs, "/")
         digest = hashlib.sha256(layer.getvalue()).hexdigest()
         config = json.dumps({
-            "architecture": "amd64", "os": "linux", "config": {"Cmd": ["/bin/sleep", "600"]},
+            "architecture": "amd64", "os": "linux", "config": {"Cmd": ["/bin/sleep", "86400"]},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
             "history": [{"created": "2026-01-01T00:00:00Z"}],
         }).encode()  # fmt: skip
