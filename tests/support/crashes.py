@@ -23,6 +23,7 @@ class Daemons:
 
     def watch_log(self, log: Path) -> None:
         """Keep a log open, so that it can still be read after its lab has been removed."""
+        log.touch()  # its daemon may not have started yet
         inode = log.stat().st_ino
         if inode in self._logs:
             return
