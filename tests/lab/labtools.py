@@ -164,8 +164,8 @@ PING_EVERY_MS = 10
 MONITORS = (("bridge", "monitor", "fdb"), ("ip", "monitor", "link", "neigh", "address"))
 OURS = re.compile(r"\bm[ovbh]x?[0-9a-f]{8}\b")
 
-EXPECTED = re.compile(r"Deleted \d+: mp")
-"""The end of an endpoint's link that goes to its namespace."""
+EXPECTED = re.compile(r"Deleted (\d+: mp|ff02::|.* lladdr .* STALE)")
+"""The end of an endpoint's link that goes to its namespace, and neighbours that the kernel adds and ages out."""
 
 
 @contextmanager

@@ -110,10 +110,13 @@ def test_a_clock_years_off_that_jumps_is_nobodys_trouble(
             first.json("network", "rm", network)
             wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
         clock.put(-days)  # back by twice as much: its newest record is from years ahead
+        assert [event for event in failures(lab2) if event not in before] == []
         second.kill()
         second.start(clock.package)
         for host in lab2.hosts:
             host.wait_alive(2)
+        before = failures(lab2)  # a killed daemon that starts slowly has really failed
+        for host in lab2.hosts:
             host.wait_in_sync()
         wait_for("all agree", 25, lambda: len({host.status()["digest"] for host in lab2.hosts}) == 1)
     told = [event for event in failures(lab2) if event not in before]

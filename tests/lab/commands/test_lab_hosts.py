@@ -80,7 +80,8 @@ def machine() -> dict[str, tuple[int, int]]:
 
 
 def overlays() -> list[str]:
-    return [line for line in Path("/proc/self/mounts").read_text().splitlines() if " overlay " in line]
+    """Return the lab hosts' overlays that this machine can see. Other programs' overlays come and go."""
+    return re.findall("^host .* overlay .*", Path("/proc/self/mounts").read_text(), re.MULTILINE)
 
 
 def documented() -> list[tuple[str, str]]:

@@ -485,7 +485,8 @@ def bridge_calls_iptables(host: Host, on: bool) -> Iterator[None]:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("other", "filtered"),
-    [("docker", True), ("ufw", False), ("firewalld", True)],
+    # Docker and ufw use the same chain, so one right after the other would look like a reload.
+    [("docker", True), ("firewalld", True), ("ufw", False)],
 )
 def test_where_another_forward_chain_drops_one_pair_of_accepts_lets_us_through(
     lab2: Lab, attach: Attach, other: str, filtered: bool
