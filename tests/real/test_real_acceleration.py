@@ -21,6 +21,7 @@ from bootedmesh import (
 
 from meshctl.lab import wires
 from tests.support.acceleration import WITHOUT_ACCELERATION, accelerate, is_fast, is_silent, state, talk
+from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS
 from tests.support.safety import promise
 from tests.support.sockets import Server, connect
@@ -157,9 +158,9 @@ def test_status_says_how_to_start_the_helper(packages):
         (host,) = lan.hosts
         host.sh(f"systemctl stop meshd-acceleration.socket; printf '{SETTING}' >>/etc/meshd/meshd.toml")
         host.sh("meshctl reload")
-        wait_for("a warning", lambda: "is not active" in host.sh("meshctl status"), UNIT_S)
+        wait_for("a warning", lambda: "is not active" in host.sh("meshctl status"), NOTICED_S)
         host.sh(re.search("acceleration is not active.*then run: (.*)", host.sh("meshctl status"))[1])
         wait_active(host)
-        wait_for("the warning to end", lambda: "is not active" not in host.sh("meshctl status"), UNIT_S)
+        wait_for("the warning to end", lambda: "is not active" not in host.sh("meshctl status"), NOTICED_S)
     finally:
         lan.remove()

@@ -8,6 +8,7 @@ from realdocker import IMAGE, image
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.advice.site import advised
+from tests.support.advice import NOTICED_S
 
 pytestmark = pytest.mark.long
 
@@ -106,10 +107,10 @@ def test_the_command_that_status_prints_applies_a_label_to_an_existing_service(p
     def lines():
         return [line for line in here.host.status()["health"] if "differs from service" in line]
 
-    wait_for("status reports the label", SETTLE_S, lines)
+    wait_for("status reports the label", NOTICED_S, lines)
     done = here.host.run("sh", "-c", lines()[0].partition("to apply the label: ")[2])
     assert not done.returncode, done.stderr
-    wait_for("the warning ends", SETTLE_S, lambda: not lines())
+    wait_for("the warning ends", NOTICED_S, lambda: not lines())
     fetch = ("curl", "-sm", "2", f"{here.host.address}:8080")
     wait_for("the published port answers", SETTLE_S, lambda: here.host.run(*fetch).stdout == "hello\n")
     here.well("rm", "-f", "shop1")
@@ -126,7 +127,7 @@ def complaints(engine):
 
 def cart_answers(engine):
     """Wait until the complaint about the container cart1 has ended and its service answers, then remove both."""
-    wait_for("the warning ends", SETTLE_S, lambda: not complaints(engine))
+    wait_for("the warning ends", NOTICED_S, lambda: not complaints(engine))
     fetch = ("curl", "-sm", "2", f"{engine.host.address}:8090")
     wait_for("the published port answers", SETTLE_S, lambda: engine.host.run(*fetch).stdout == "hello\n")
     engine.well("rm", "-f", "cart1")
@@ -150,7 +151,7 @@ def test_a_container_that_is_recreated_with_the_corrected_label_gets_its_service
     here, _ = pair
     here.host.json("service", "create", "blue", "old", "--port", "81", "--publish", "8091:81")
     here.run("cart1", "blue", "--label", GOOD_LABEL.replace(*mistake), command=SERVER)
-    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
     assert advice in complaints(here)[0]
     here.well("rm", "-f", "cart1")
     here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
@@ -164,7 +165,7 @@ def test_a_container_that_is_connected_to_the_network_in_its_label_gets_its_serv
     here.host.json("network", "create", "red")
     here.join("red")
     here.run("cart1", "red", "--label", f"{GOOD_LABEL} network=blue", command=SERVER)
-    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
     assert "not on network blue (connect the container to that network)" in complaints(here)[0]
     here.well("network", "connect", "blue", "cart1")
     cart_answers(here)
@@ -175,7 +176,7 @@ def test_a_label_is_applied_once_the_cause_of_its_failure_is_removed(pair):
     here, _ = pair
     here.host.json("service", "create", "blue", "old", "--port", "81", "--publish", "8090:81")
     here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
-    wait_for("status reports the label", SETTLE_S, lambda: complaints(here))
+    wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
     assert "published by service blue/old; nothing was changed; remove the cause" in complaints(here)[0]
     here.host.json("service", "rm", "old")
     cart_answers(here)
@@ -192,7 +193,7 @@ def test_a_container_whose_image_was_removed_gets_its_service_once_it_is_recreat
     here.well("rmi", "-f", image_id)
     here.host.start()
     here.well("start", "cart1")
-    wait_for("status reports the image", SETTLE_S, lambda: complaints(here))
+    wait_for("status reports the image", NOTICED_S, lambda: complaints(here))
     assert "pull or build the image if it was removed, and recreate the container" in complaints(here)[0]
     here.well(*build)
     here.well("rm", "-f", "cart1")

@@ -9,6 +9,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.support.advice import NOTICED_S
 from tests.support.lab_lan import GATEWAY, YARD, links
 
 pytestmark = pytest.mark.long
@@ -69,7 +70,9 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
         f"its parent {CARD} is not on this host; the device will be recreated when the parent returns" in said
     )
     wait_for(
-        "status says so", 25, lambda: any(f"its parent {CARD}" in line for line in host.status()["health"])
+        "status says so",
+        NOTICED_S,
+        lambda: any(f"its parent {CARD}" in line for line in host.status()["health"]),
     )
     assert {e["name"] for e in host.events() if e["kind"] == "endpoint-stale"} == {first.name, second.name}
     told = host.meshctl("attach", yard, "--netns", first.path, "--name", first.name)
@@ -96,7 +99,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
         e["id"] for e in host.get("endpoints", network=yard) if not e["ifname"].startswith("ms")
     ] == [first.endpoint["id"]])  # fmt: skip
     host.wait_in_sync()
-    wait_for("status is calm", 25, lambda: host.status()["health"] == [])
+    wait_for("status is calm", NOTICED_S, lambda: host.status()["health"] == [])
     assert [e["name"] for e in host.events() if e["kind"] == "endpoint-up"] == [first.name]
     host.json("detach", yard, "--netns", first.path)
     wait_for("nothing is left", 25, lambda: links(host) == before)

@@ -10,6 +10,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.support.advice import NOTICED_S
 from tests.support.safety import promise
 
 MOVES = 6
@@ -60,7 +61,9 @@ def test_an_address_moves_on_and_on_among_four_hosts(lab4: Lab) -> None:
     wait_for("all agree", 25, lambda: all(blocks(host) == blocks(owner) for host in lab4.hosts))
     assert None not in {block["owner"] for block in blocks(owner)}
     wait_for(
-        "nobody has an alarm alone", 25, lambda: len({str(h.status()["health"]) for h in lab4.hosts}) == 1
+        "nobody has an alarm alone",
+        NOTICED_S,
+        lambda: len({str(h.status()["health"]) for h in lab4.hosts}) == 1,
     )
 
 
@@ -114,7 +117,9 @@ def test_a_dead_hosts_fixed_address_is_reused_once_every_remaining_host_was_hear
     with promise("no address is given twice"):
         assert isinstance(refused, str), refused
     assert "the takeover of its addresses waits for host3" in refused
-    wait_for("the heir says so", 25, lambda: "until it has heard from host3" in str(heir.status()["health"]))
+    wait_for(
+        "the heir says so", NOTICED_S, lambda: "until it has heard from host3" in str(heir.status()["health"])
+    )
     off.start()
     wait_for(
         "it is free", 25, lambda: not taker.meshctl("attach", "green", "--netns", path, *fixed).returncode

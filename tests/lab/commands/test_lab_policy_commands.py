@@ -8,6 +8,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshd.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
+from tests.support.advice import NOTICED_S
 from tests.support.published import LAN_V4, asked, served
 from tests.support.safety import promise
 
@@ -131,7 +132,7 @@ def test_a_released_version_keeps_the_records_and_is_named(lab3, overlay, shop):
         second.stop()
         second.start(old)
         try:
-            wait_for("the alarm", 30, alarmed)
+            wait_for("the alarm", NOTICED_S, alarmed)
             assert "host2 runs a version of meshd without policy" in run(
                 first, f"policy isolate {overlay}", 1
             )
@@ -140,7 +141,7 @@ def test_a_released_version_keeps_the_records_and_is_named(lab3, overlay, shop):
         finally:
             second.stop()
             second.start()
-    wait_for("the end of the alarm", 30, lambda: not alarmed())
+    wait_for("the end of the alarm", NOTICED_S, lambda: not alarmed())
     assert second.get("policy") == first.get("policy")
     call(cache, db.v4, passes=True)
     call(shop[0], db.v4, passes=False)

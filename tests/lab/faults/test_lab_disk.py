@@ -14,6 +14,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, pings_between, undisturbed
+from tests.support.advice import NOTICED_S
 
 pytestmark = pytest.mark.long
 
@@ -105,7 +106,9 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         fill_the_last_block(small, overlay, late)
         refused(small, overlay, late, "No space left on device")
         wait_for(
-            "status says so", 25, lambda: any("No space left" in line for line in small.status()["health"])
+            "status says so",
+            NOTICED_S,
+            lambda: any("No space left" in line for line in small.status()["health"]),
         )
         first.json("network", "create", "made-meanwhile")
         small.wait_network("made-meanwhile")
@@ -119,7 +122,7 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         refused(small, overlay, late, "No space left on device")
 
         ballast.unlink()
-        wait_for("all is well again", 25, lambda: small.status()["health"] == [])
+        wait_for("all is well again", NOTICED_S, lambda: small.status()["health"] == [])
         small.json("attach", overlay, "--netns", late)
         small.json("detach", overlay, "--netns", late)
         first.json("network", "rm", "made-meanwhile")
@@ -148,7 +151,9 @@ def test_a_host_whose_disk_is_full_to_the_last_block_comes_back_after_a_reboot(
         small.start()
         small.wait_alive(2)
         wait_for(
-            "status says so", 25, lambda: any("No space left" in line for line in small.status()["health"])
+            "status says so",
+            NOTICED_S,
+            lambda: any("No space left" in line for line in small.status()["health"]),
         )
         ballast.unlink()
         small.stop()
@@ -188,7 +193,7 @@ def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
         assert "nothing was changed" in done.stderr
         wait_for(
             "status says so",
-            25,
+            NOTICED_S,
             lambda: any("cannot be written" in line for line in small.status()["health"]),
         )
         first.json("network", "create", "made-meanwhile")
@@ -199,5 +204,5 @@ def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
             host.wait_alive(2)
             host.wait_in_sync()
     to_its_own_disk(lab2, small)
-    wait_for("all is well again", 25, lambda: small.status()["health"] == [])
+    wait_for("all is well again", NOTICED_S, lambda: small.status()["health"] == [])
     small.wait_in_sync()
