@@ -8,7 +8,7 @@ from realdocker import IMAGE, image
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.advice.site import advised
-from tests.support.advice import NOTICED_S
+from tests.support.advice import NOTICED_S, ends
 
 pytestmark = pytest.mark.long
 
@@ -110,7 +110,7 @@ def test_the_command_that_status_prints_applies_a_label_to_an_existing_service(p
     wait_for("status reports the label", NOTICED_S, lines)
     done = here.host.run("sh", "-c", lines()[0].partition("to apply the label: ")[2])
     assert not done.returncode, done.stderr
-    wait_for("the warning ends", NOTICED_S, lambda: not lines())
+    ends(here.host, "differs from service")
     fetch = ("curl", "-sm", "2", f"{here.host.address}:8080")
     wait_for("the published port answers", SETTLE_S, lambda: here.host.run(*fetch).stdout == "hello\n")
     here.well("rm", "-f", "shop1")

@@ -9,7 +9,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork
-from tests.support.advice import NOTICED_S
+from tests.support.advice import NOTICED_S, ends
 from tests.support.lab_lan import GATEWAY, YARD, links
 
 pytestmark = pytest.mark.long
@@ -99,7 +99,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
         e["id"] for e in host.get("endpoints", network=yard) if not e["ifname"].startswith("ms")
     ] == [first.endpoint["id"]])  # fmt: skip
     host.wait_in_sync()
-    wait_for("status is calm", NOTICED_S, lambda: host.status()["health"] == [])
+    ends(host)
     assert [e["name"] for e in host.events() if e["kind"] == "endpoint-up"] == [first.name]
     host.json("detach", yard, "--netns", first.path)
     wait_for("nothing is left", 25, lambda: links(host) == before)

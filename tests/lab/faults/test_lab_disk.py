@@ -14,7 +14,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, pings_between, undisturbed
-from tests.support.advice import NOTICED_S
+from tests.support.advice import NOTICED_S, ends
 
 pytestmark = pytest.mark.long
 
@@ -122,7 +122,7 @@ def test_a_disk_that_fills_up_takes_releases_and_no_new_endpoint_and_loses_nothi
         refused(small, overlay, late, "No space left on device")
 
         ballast.unlink()
-        wait_for("all is well again", NOTICED_S, lambda: small.status()["health"] == [])
+        ends(small)
         small.json("attach", overlay, "--netns", late)
         small.json("detach", overlay, "--netns", late)
         first.json("network", "rm", "made-meanwhile")
@@ -204,5 +204,5 @@ def test_a_disk_that_breaks_stops_what_needs_it_and_nothing_else(
             host.wait_alive(2)
             host.wait_in_sync()
     to_its_own_disk(lab2, small)
-    wait_for("all is well again", NOTICED_S, lambda: small.status()["health"] == [])
+    ends(small)
     small.wait_in_sync()
