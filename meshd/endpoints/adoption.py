@@ -16,6 +16,7 @@ class Adoption:
         self.knew_others = False  # whether the kernel's entries show that the cluster had other hosts
         self.written: list[bytes] = []
         """Ids of the adopted networks and endpoints, which may lack their original names."""
+        self.devices: set[str] = set()  # the devices of the adopted endpoints
         self.lost_state = False  # whether this daemon has found out that some of its records were lost
         self.may_be_old = False
         """Whether the state on disk may have been restored from an old backup.

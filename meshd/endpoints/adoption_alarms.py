@@ -59,6 +59,10 @@ def report_deleted_devices(alarms: Alarms, adoption: Adoption, devices: Sequence
     An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an
     interrupted attach or detach, so their deletion is only logged.
     """
+    # If an endpoint is detached right after its adoption, a busy reconciler may never have seen its record.
+    devices = [each for each in devices if each not in adoption.devices]
+    if not devices:
+        return
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted container devices that have no record", devices=named)
     if adoption.lost_state:

@@ -46,6 +46,7 @@ async def take_over(
     # endpoint so that abandoned.py releases it once Docker has moved its device back to the host.
     cluster.locks.left.add(item.id)
     adoption.written.append(item.id)
+    adoption.devices.add(found.device)
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 

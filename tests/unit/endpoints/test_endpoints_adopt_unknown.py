@@ -222,6 +222,27 @@ async def test_a_record_that_contradicts_wins_and_who_is_cut_off_is_told(host, a
         assert web.attachment.host_if in cluster.alarms["cut-off"]
 
 
+async def test_a_container_that_stops_right_after_its_adoption_is_not_reported_as_cut_off(
+    host, autojump_clock, monkeypatch
+):
+    """A busy reconciler gets both changes at once, so it never sees a record for the device."""
+    await lose_endpoint(host, THERE)
+    async with host.up() as cluster:
+        detached, apply_changes = trio.Event(), cluster.reconciler._apply_changes
+
+        async def busy():
+            if cluster.attachments:
+                await detached.wait()
+            await apply_changes()
+
+        monkeypatch.setattr(cluster.reconciler, "_apply_changes", busy)
+        await in_sync(cluster)
+        [adopted] = cluster.attachments
+        await detach(cluster.features.endpoints.ctx, adopted, ended=detached.set)
+        await in_sync(cluster)
+        assert (host.state.links, cluster.alarms) == ({}, {})
+
+
 async def test_a_peer_that_comes_back_late_gives_an_adopted_endpoint_its_name(host, autojump_clock):
     web = await lose_endpoint(host, THERE)
     async with host.up() as cluster:
