@@ -465,6 +465,19 @@ def test_docker_and_its_other_networks_work_where_meshd_cannot_start(
     assert first.sh("systemctl show --value -p MainPID docker") == engine
 
 
+def test_docker_reaches_a_meshd_that_was_restarted_while_its_start_was_failing(lan: BootedLan) -> None:
+    first = lan.hosts[0]
+    script = "#!/bin/sh\ntrap 'exit 2' TERM\ntouch /run/meshd/failing\nsleep 50 & wait\n"
+    first.write("/usr/local/bin/failing-meshd", script, 0o755)
+    breaking, mending = instead("/usr/local/bin/failing-meshd")
+    first.sh(f"{breaking}; systemctl restart --no-block meshd")
+    wait_for("the start", lambda: not first.run("rm", "/run/meshd/failing", check=False).returncode, UNIT_S)
+    first.sh(f"{mending}; systemctl restart meshd")
+    wait_ready(first)
+    first.sh(f"docker run --rm --network {NETWORK} {IMAGE} true")
+    assert first.sh("systemctl is-active meshd{,-cni,-docker,-dns}.socket").split() == ["active"] * 4
+
+
 def test_docker_waits_for_a_meshd_that_is_only_slow_to_start(lan: BootedLan) -> None:
     first, second = lan.hosts
     script = "#!/bin/bash\nwhile ((SECONDS < 15)); do :; done\nexec /usr/sbin/meshd\n"

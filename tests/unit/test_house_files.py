@@ -122,7 +122,7 @@ def test_sockets_go_with_a_daemon_that_does_not_come(
     fake = tmp_path / "systemctl"
     fake.write_text(
         '#!/bin/sh\n[ "$1" != show ] || exec printf "ExecMainStartTimestampMonotonic=900\\nActiveEnterTimestampMonotonic=$ACTIVE\\n"\n'
-        f'echo "$@" >>{tmp_path}/called\n'
+        f'[ "$1" = list-jobs ] || echo "$@" >>{tmp_path}/called\n'
     )
     fake.chmod(0o755)
     for command in re.findall(r"(?m)^ExecStopPost=[+-]*/bin/sh -c '(.*systemctl.*)'$", UNIT.read_text()):
