@@ -6,6 +6,7 @@ take a tenth of the daemon's memory, mostly for a second copy of OpenSSL beside 
 
 import importlib
 import importlib.util
+import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,6 +34,8 @@ class _Deferred(ModuleType):
 @contextmanager
 def sparingly() -> Iterator[None]:
     """Defer the optional modules for the imports within. Later imports work as usual."""
+    if sys.version_info >= (3, 12):
+        logging.logAsyncioTasks = False  # otherwise the log record that structlog creates would load asyncio
     placeholders: dict[str, Any] = {name: _Deferred(name) for name in DEFERRED}
     # hashlib then uses Python's own implementations, unless the distribution has left them out.
     if all(map(importlib.util.find_spec, ("_md5", "_sha1", _OWN_SHA256, "_sha3"))):
