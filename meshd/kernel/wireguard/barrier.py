@@ -101,6 +101,11 @@ class Barrier:
             send(self._netlink, [*added, *deleted])
         if SINK in parts:
             self._put_sink(want)
+        if LOCAL_ROUTE in parts or SINK in parts:
+            # A VXLAN device may have cached another table's route while ours was missing. A new route does
+            # not invalidate that cache, but any change of the rules does, even one that is undone at once.
+            kinds = (rules.RTM_NEWRULE, rules.RTM_DELRULE)
+            send(self._netlink, [_rule(kind, want.prefix, rules.PRIORITY + 1) for kind in kinds])
 
     def remove(self, sink: str, prefix: bytes) -> None:
         """Delete the tunnel's routing rule, ``unreachable`` route and packet-discarding veth pair."""

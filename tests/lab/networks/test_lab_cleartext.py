@@ -201,9 +201,29 @@ def test_the_hosts_own_traffic_to_containers_is_not_diverted(pair: Pair) -> None
             pair.sh(f"ip rule del pref 5270; {UNDO}")
 
 
+@pytest.fixture
+def exit_node(pair: Pair) -> Iterator[None]:
+    pair.sh(EXIT_NODE)
+    yield
+    pair.sh(UNDO)
+
+
+@pytest.mark.usefixtures("exit_node")
+def test_diverted_traffic_returns_to_the_tunnel_when_its_routes_are_restored(pair: Pair) -> None:
+    with pair.watched():
+        pair.host.kill()
+        try:
+            pair.sh(LOSE_ROUTES)
+            assert not pair.flows()  # the VXLAN device now caches the exit node's route, for each CPU
+        finally:
+            pair.host.start()
+        pair.settle()
+        no_ping_is_lost([(pair.here, pair.there)])
+
+
+@pytest.mark.usefixtures("exit_node")
 def test_the_daemon_restores_each_part_of_both_barriers(pair: Pair) -> None:
     sink = names.sink(bytes.fromhex(pair.host.status()["host"]["id"]))
-    pair.sh(EXIT_NODE)
     with pair.watched():
         for damage in (
             "nft delete table ip6 meshd",
@@ -217,7 +237,6 @@ def test_the_daemon_restores_each_part_of_both_barriers(pair: Pair) -> None:
             assert "drop" in pair.sh("nft list table ip6 meshd")
             assert sink in pair.sh("ip -6 route show table local proto 109")
             assert "/80 lookup local" in pair.sh("ip -6 rule")
-    pair.sh(UNDO)
 
 
 @pytest.mark.remedy("encryption-barrier")
