@@ -63,7 +63,7 @@ test-real-labs: setup-test-real  ## run the long lab tests and simulations
 	@$(LONG_TESTS) -m 'long and not real and not alone' $(ARGS)
 
 test-real-large: setup-test-real  ## run 120 daemons and compare their costs with 12; needs an idle machine and 8 GB
-	@$(LONG_TESTS) --workers=1 -m alone tests/lab $(ARGS)
+	@$(LONG_TESTS) -s -m alone tests/lab $(ARGS)
 
 test-real-platforms: setup-test-real  ## run the long tests for Debian 13 and Debian's kernels
 	@$(BIN)/python -m tests.platforms.suites full
