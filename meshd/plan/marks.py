@@ -1,0 +1,67 @@
+"""The bits of the packet mark (fwmark) that meshd uses. No I/O.
+
+All programs on a host share the mark. So meshd's rules change only these bits, and clear them once they have
+served. Numbers travel in the packet's priority instead. A veth into a container clears both, so a container
+can neither set nor see them.
+
+Two rules in the bridge family borrow the whole mark, where no IP firewall or routing rule sees it: the check
+of link-local addresses (linklocal.py), and the last step of a forwarded client's reply (services/rules.py).
+"""
+
+from typing import NamedTuple
+
+JUDGED_IN, JUDGED_OUT = 0x1000_0000, 0x2000_0000
+POD_IN, POD_OUT = 0x0200_0000, 0x0400_0000
+POD_REPLY = 0x0100_0000
+RETURN = 0x0800_0000
+ACCESS = 0x8000_0000
+OWN = 0x0000_1000
+
+
+class Field(NamedTuple):
+    """Bits of the mark that have one purpose."""
+
+    name: str
+    mask: int
+    purpose: str
+
+
+FIELDS = (
+    Field(
+        "host access",
+        ACCESS,
+        "Lets a container's packet on a --host-access network pass a strict reverse-path rule. "
+        "Inside the bridge, it labels frames for a narrow path.",
+    ),
+    Field(
+        "policy", JUDGED_IN | JUDGED_OUT, "The policy has judged a packet to or from an isolated endpoint."
+    ),
+    Field("return path", RETURN, "Lets a client that another host forwards pass reverse-path filters."),
+    Field("NetworkPolicy", POD_IN | POD_OUT, "NetworkPolicy has judged a packet to or from an isolated pod."),
+    Field("pod reply", POD_REPLY, "Lets a reply through a Kubernetes Service reach an isolated pod."),
+    Field(
+        "own packet",
+        OWN,
+        "Lets health checks and replies to forwarded clients pass a firewall that denies outgoing traffic.",
+    ),
+)
+ALL = sum(field.mask for field in FIELDS)
+
+# ACCESS, RETURN and OWN serve only in the IP hooks, so the bridge's rules reuse them.
+SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
+STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
+ENTERED = RETURN  # a packet between the chains of policy/handover.py
+
+EARLIER_POD_REPLY = 0x0080_0000
+"""POD_REPLY in release 0.2.1559. An upgrade or a rollback replaces the tables one at a time, so a packet that
+is about to be refused gets both bits. It is refused before other firewalls see it (policy/kubeproxy.py)."""
+
+
+def setting(bits: int) -> str:
+    """Return the nft statement that sets these bits and keeps the others."""
+    return f"meta mark set meta mark | {bits:#010x}"
+
+
+def clearing(bits: int) -> str:
+    """Return the nft statement that clears these bits and keeps the others."""
+    return f"meta mark set meta mark & {0xFFFF_FFFF ^ bits:#010x}"
