@@ -114,8 +114,6 @@ WIREGUARD_PORT = 17947  # UDP port for encrypted networks; WireGuard's usual 518
 PUBLISHED_PORTS_MAX = 16_384
 VXLAN_OVERHEAD_V4 = 50
 VXLAN_OVERHEAD_V6 = 70
-ROUTE_PROTOCOL = 109  # the protocol number that identifies meshd's addresses and routes in the kernel
-LAN_ADDRESS_PROTOCOL = 110  # the same for services' LAN addresses, which the reconciler leaves alone
 
 
 PEERS_NAMED_MAX = 4  # maximum number of hosts or duplicate names listed in one line of `status`

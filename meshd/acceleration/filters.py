@@ -13,13 +13,10 @@ import struct
 from typing import NamedTuple
 
 from meshd.kernel import failures
-from meshd.kernel.firewall import secondpass
 from meshd.kernel.firewall import tcfilters as tc
 from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.netlink import Netlink
-
-PREFERENCE = 65000
-"""The filters' tc preference. They come last, because later filters would miss redirected packets."""
+from meshd.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE
 
 NAME = "meshd-acceleration"
 
@@ -27,7 +24,7 @@ TCA_BPF_FD, TCA_BPF_NAME = 6, 7
 
 _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, preference and protocol
 _INGRESS, _EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
-_INFO = PREFERENCE << 16 | socket.htons(tc.ETH_P_ALL)
+_INFO = ACCELERATION_PREFERENCE << 16 | socket.htons(tc.ETH_P_ALL)
 _OWNS_QDISC = 1 << 16
 _GONE = (errno.ENODEV, errno.ENOENT)
 
@@ -85,7 +82,7 @@ def detach_all(link: Netlink, cluster: int) -> None:
 def inspect(link: Netlink, device: int, cluster: int) -> Seen:
     """Return whether a device has the cluster's filter, and whether other programs filter its ingress."""
     found = _filters(link, device, _INGRESS)
-    own_preferences = (tc.PREFERENCE, secondpass.PREFERENCE)
+    own_preferences = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)
     foreign = any(not each.accelerates and each.preference not in own_preferences for each in found)
     return Seen(any(each.belongs_to(cluster) for each in found), foreign or _kind(link, device) == "ingress")
 

@@ -8,10 +8,9 @@ Without the table, conntrack tracks the sampled flows, and the programs then lea
 """
 
 from meshd.plan import names
+from meshd.plan.claims import SAMPLED_PRIORITY
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
-
-SAMPLED_PRIORITY = 0x3E  # the programs set it
 
 _CHAINS = f"""\
 	chain m_sampled {{

@@ -32,6 +32,7 @@ from meshd.networks import encryption, overlaps
 from meshd.node import Node
 from meshd.plan import names
 from meshd.plan.changes import kinds
+from meshd.plan.claims import HEALTH_CHECK_PRIORITY
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.host import forwarding
 from meshd.plan.objects import ClosedChain, Finding
@@ -445,7 +446,7 @@ def _as(ip: str, device: str) -> socket.socket:
 async def answered(ip: str, port: int) -> Answer:
     """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
     # Mark the probe as a health check, so that network policy lets it reach an isolated container.
-    answer = await known.connect(ip, port or packetwatch.PROBE_PORT, ANSWER_S, names.HEALTH_CHECK_PRIORITY)
+    answer = await known.connect(ip, port or packetwatch.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
     # If no port was requested, a timeout proves nothing: a firewall may block our default port.
     return answer if port else _WITHOUT_PORT.get(answer, answer)
 

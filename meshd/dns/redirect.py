@@ -19,17 +19,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 
 from meshd.kernel.firewall.nameserver import OtherPort
-from meshd.kernel.firewall.redirected import UNREACHABLE_PRIORITY
+from meshd.plan.claims import DNS_ZONE, FIRST_QUERY_LABEL, FORWARDED_QUERY, UNREACHABLE_PRIORITY
 from meshd.plan.elements import Elements, SetSpec
-from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS
+from meshd.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 
 ALIVE_S = 6
 """How long the redirect lasts after a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
 
-ZONE = 7953
-# DNS queries from a veth on Docker's bridge get a packet priority of this number XOR the veth's ifindex.
-LABELS = 0x5300_0000
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
@@ -57,13 +54,13 @@ _CHAINS = f"""\
 	}}
 
 	chain m_zone {{
-		ip daddr @m_resolvers4 ct original zone set {ZONE}
-		ip6 daddr @m_resolvers6 ct original zone set {ZONE}
+		ip daddr @m_resolvers4 ct original zone set {DNS_ZONE}
+		ip6 daddr @m_resolvers6 ct original zone set {DNS_ZONE}
 	}}
 
 	chain m_containers {{
 		type nat hook prerouting priority dstnat - 5; policy accept;
-		udp dport 53 ct original zone {ZONE} goto m_redirect
+		udp dport 53 ct original zone {DNS_ZONE} goto m_redirect
 		iifname "{BRIDGE}*" tcp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_redirect
 		tcp dport @m_alive {_OTHER} meta nfproto ipv4 meta priority @m_labels4 goto m_redirect
 		tcp dport @m_alive {_OTHER} meta nfproto ipv6 meta priority @m_labels6 goto m_redirect
@@ -138,7 +135,7 @@ class Redirect(Ruleset):
         labels: Elements = {}
         sources: Elements = {}
         for port, ips in ports.items():
-            label = port.ifindex ^ LABELS
+            label = port.ifindex ^ FIRST_QUERY_LABEL
             for ip in sorted(ips):  # any one address of each family identifies the container
                 version = 4 if len(ip) == 4 else 6
                 labels[self.labels.key("ports", port.name)] = self.labels.value("ports", label)

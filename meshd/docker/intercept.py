@@ -18,13 +18,12 @@ import socket
 from collections.abc import Iterator
 
 from meshd.kernel.firewall import ownedtable
+from meshd.plan.claims import DOCKER_QUERY, DOCKER_QUERY_PRIORITY
 from meshd.plan.names import DOCKER_RESOLVER
 
 ALIVE_S = 4
 """How long the interception lasts after a heartbeat: shorter than the 5 s after which glibc asks again."""
 
-BYPASS, BYPASS_PRIORITY = "0:35", 0x35
-"""The packet priority of queries that the daemon passes on to Docker, as nft and SO_PRIORITY write it."""
 
 KEY = re.compile(r"/.*/netns/[0-9a-f]{12}")  # Docker's form of a sandbox's key; no other path is entered
 # Lower descriptors are kept free for libnftables, which calls select() and so cannot use those above 1023.
@@ -79,7 +78,7 @@ class Interception:
                 each.bind((DOCKER_RESOLVER, 0))  # not port 53, which the container may want for itself
             self.listeners[1].listen()
             udp, tcp = (each.getsockname()[1] for each in self.listeners)
-            script = _TABLE.format(ip=DOCKER_RESOLVER, udp=udp, tcp=tcp, alive=ALIVE_S, bypass=BYPASS)
+            script = _TABLE.format(ip=DOCKER_RESOLVER, udp=udp, tcp=tcp, alive=ALIVE_S, bypass=DOCKER_QUERY)
             stack.enter_context(_with_high_fd(ownedtable.load(script)))
             self._open = stack.pop_all()
 
@@ -91,7 +90,7 @@ class Interception:
         """Open a socket in the namespace. With ``bypass``, its queries reach Docker. Raises OSError."""
         with _in_namespace(self._key):
             sock = socket.socket(socket.AF_INET, kind)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, BYPASS_PRIORITY if bypass else 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, DOCKER_QUERY_PRIORITY if bypass else 0)
         return sock
 
     def close(self) -> None:

@@ -7,8 +7,8 @@ is down. So the table stays then. It keeps other local users from answering, and
 leaving the host once the name server's address has been removed.
 """
 
+from meshd.plan.claims import FEED_LABEL
 from meshd.plan.elements import SetSpec
-from meshd.plan.firewall import FEED_LABEL
 from meshd.plan.names import FEED_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 

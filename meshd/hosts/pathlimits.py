@@ -12,6 +12,7 @@ from meshd.kernel.firewall.nflog import LoggedPacket
 from meshd.model import Address, EndpointId, HostId, NetworkId
 from meshd.monitor import frames
 from meshd.plan import clamp, names
+from meshd.plan.claims import NAME_TABLE, RECEIVED_TABLE
 from meshd.plan.elements import Elements
 from meshd.plan.objects import Route
 from meshd.plan.served import Served, entry_mac
@@ -94,7 +95,7 @@ class PathLimits:
             hosted = network.host_access and not network.internal
             device = names.host(id_) if hosted else names.bridge(id_)
             is_closed = network.internal or not all(subnet.gateway for subnet in network.subnets)
-            table = names.NAME_TABLE if is_closed and not hosted else LOCAL_TABLE
+            table = NAME_TABLE if is_closed and not hosted else LOCAL_TABLE
             # If br_netfilter translates an IPv4 datagram and bridges it, such a route would silently drop
             # larger fragments. So IPv4 has none on the bridge, and its fragments are not routed (clamp.py).
             behind = [ip for each in cluster.endpoints.at(id_, host) for ip in cluster.endpoints[each].ips]
@@ -102,7 +103,7 @@ class PathLimits:
             # A path MTU that the host learns for its own packets would drop those fragments too. The kernel
             # keeps it with the route, so received packets get routes of their own, with the network's MTU.
             for ip in () if is_closed else {*behind}.difference(ips):
-                found[Route(device, ip, b"", table=names.RECEIVED_TABLE)] = network.mtu
+                found[Route(device, ip, b"", table=RECEIVED_TABLE)] = network.mtu
             # Replies to another host's clients take the route to the service's address (services/rules.py).
             services = (each for each in self._served.services.values() if each.network == id_)
             ips += [ip for each in services if each.published for ip in each.ips]

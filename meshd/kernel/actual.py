@@ -16,7 +16,6 @@ from typing import TypeVar
 
 import msgspec
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.devices import linkdump
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.linkdump import LinkInfo
@@ -25,6 +24,7 @@ from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows
 from meshd.model import text_ip, text_mac
 from meshd.plan import names, recovered, tunnel
+from meshd.plan.claims import NAME_TABLE, ROUTE_PROTOCOL
 from meshd.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, Link, NeighKey, Route
 
 K = TypeVar("K")
@@ -152,7 +152,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
     local = _FAMILIES if encrypted else _FAMILIES[:1] if bridges else ()  # published services use IPv4's
     for table, named, family in (
         *((0, shims, family) for family in _FAMILIES if shims),
-        *((names.NAME_TABLE, bridges, family) for family in _FAMILIES if bridges),
+        *((NAME_TABLE, bridges, family) for family in _FAMILIES if bridges),
         *((tunnel.LOCAL_TABLE, shims | bridges, family) for family in local),
     ):
         for route in hostroutes.read(link, family, table or hostroutes.RT_TABLE_MAIN):

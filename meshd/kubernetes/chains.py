@@ -24,13 +24,12 @@ numbered *class* (map ``who``), so one pod's change is one set element. The pack
 """
 
 from meshd.plan import barrier, names
+from meshd.plan.claims import FROM_NODE, UPLINK_LABEL
 from meshd.plan.elements import PROTOCOLS, SetSpec
-from meshd.plan.firewall import UPLINK_LABEL
 from meshd.policy.chains import BLOCK_PORTS, DENIED_MAX, DENIED_S
 from meshd.policy.words import ADDRESSES, CLASS, IN, NUMBER, OUT, PORT, PROTOCOL, render, words
 
 WAYS = {"ingress": IN, "egress": OUT}
-_FROM_NODE = "0:3c"  # the priority of a packet that has entered the bridge through the node's own port
 _UNMARKED = 0xFFFF_FFFF ^ barrier.POD_IN ^ barrier.POD_OUT
 _DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 
@@ -78,7 +77,7 @@ _BRIDGE = f"""
 
 	chain m_from_node {{
 		type filter hook forward priority -10; policy accept;
-		iifname @m_node meta priority set {_FROM_NODE}
+		iifname @m_node meta priority set {FROM_NODE}
 	}}
 
 	chain m_bridged {{
@@ -115,7 +114,7 @@ _INET = f"""
 
 	chain m_forward {{
 		type filter hook forward priority filter + 10; policy accept;
-		meta priority {_FROM_NODE} ct state untracked goto m_pass
+		meta priority {FROM_NODE} ct state untracked goto m_pass
 		ip saddr @m_isolated4 goto m_judge4
 		ip daddr @m_isolated4 goto m_judge4
 		ip6 saddr @m_isolated6 goto m_judge6

@@ -9,6 +9,7 @@ import socket
 
 from meshd.model import Address
 from meshd.plan import names
+from meshd.plan.claims import PATH_PROBE
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 
@@ -59,7 +60,7 @@ def send_frame(source: str, target: Address, vni: int, frame: bytes) -> None:
     Each frame has a new socket, so that no earlier frame's conntrack entry lets it past a new firewall rule.
     """
     header = bytes((VNI_VALID, 0, 0, 0)) + (vni << 8).to_bytes(4, "big")
-    major, minor = (int(part, 16) for part in names.PATH_PROBE.split(":"))
+    major, minor = (int(part, 16) for part in PATH_PROBE.split(":"))
     with socket.socket(socket.AF_INET6 if ":" in source else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, major << 16 | minor)

@@ -32,11 +32,6 @@ POD_IN, POD_OUT = 0x02000000, 0x04000000
 POD_REPLY = 0x00800000
 """The bit that vouches for a reply to a pod, or has a pod's own packet refused (policy/kubeproxy.py)."""
 
-ACCEPTED_OUT = "0:37"
-"""The packet priority that also stands for JUDGED_OUT, until the packet is about to leave the bridge.
-
-With br_netfilter, other programs' rules run in between, and some overwrite the whole mark, as wg-quick's do.
-"""
 
 SETS = {
     "barred_in": SetSpec("bridge", ("ifname",)),  # bridge port

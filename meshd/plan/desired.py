@@ -21,6 +21,7 @@ from meshd import config
 from meshd.model import HOST_NETNS, Endpoint, EndpointId, Network, NetworkId
 from meshd.plan import firewall, lanroutes, names, objects, tunnel
 from meshd.plan.changes import kernels
+from meshd.plan.claims import NAME_TABLE
 from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
 from meshd.plan.part import Part, add_local, add_remotes, add_service, add_service_macs
@@ -316,7 +317,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
         if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
             kernel.addrs |= _addresses(bridge, mac, {server: 8 * len(server)})
-            kernel.routes[_route(bridge, prefix, server, names.NAME_TABLE)] = None
+            kernel.routes[_route(bridge, prefix, server, NAME_TABLE)] = None
         if subnet.gateway and not network.internal:
             bits = prefix.max_prefixlen if host else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed

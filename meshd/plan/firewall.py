@@ -97,6 +97,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from meshd import config
 from meshd.model import Endpoint, Network, text_ip
 from meshd.plan import linklocal, names
+from meshd.plan.claims import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
 from meshd.plan.elements import (
     FIELD_BYTES,
     SETS,
@@ -116,10 +117,6 @@ from meshd.plan.tunnel import SITE
 from meshd.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.state.networks.encrypted import is_encrypted
 
-# Labels connections whose replies must leave by the interface that the request came from (chain uplink). A
-# conntrack mark would interfere with operators' routing rules, which use the whole mark.
-UPLINK_LABEL = 126
-FEED_LABEL = 125  # labels connections to the feeds, while they are turned on (feeds/guard.py)
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
@@ -452,8 +449,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "NAME_SERVER4": names.NAME_SERVERS[0],
         "NAME_SERVER6": names.NAME_SERVERS[1],
         "NAME_PORT": str(names.NAME_PORT),
-        "FORWARDED_QUERY": names.FORWARDED_QUERY,
-        "PATH_PROBE": names.PATH_PROBE,
+        "FORWARDED_QUERY": FORWARDED_QUERY,
+        "PATH_PROBE": PATH_PROBE,
         "PORTS": names.VETH,
         "VXLANS": names.VXLAN,
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",

@@ -32,14 +32,6 @@ FEED_PORT = 7954
 DOCKER_RESOLVER = "127.0.0.11"
 """The address of Docker's embedded DNS server in each container."""
 
-NAME_TABLE = 7953
-"""The routing table with the routes into internal networks, which the main table lacks.
-
-Only the name server's answers use it, and packets that such a network sends to its own services.
-"""
-
-RECEIVED_TABLE = 7955
-"""The routing table that only received IPv4 packets use. hosts/pathlimits.py says why it is needed."""
 
 OWN_MARKS = range(0x1000, 0x4000)
 """The marks of the packets that this host sends into a network for services: health checks, and replies to
@@ -58,20 +50,6 @@ They avoid the bits of barrier.py, because a packet keeps its mark if nftables i
 """
 ACCESS_MASK = ACCESS_BITS | 0x1FFF  # tells these marks from other programs', but ignores kube-proxy's bits
 
-FORWARDED_QUERY = "0:35"
-"""The packet priority that labels a DNS query which a container forwards for another machine. The name server
-knows its clients by source address, so such a query is not redirected to it. A packet mark could collide with
-the marks of other programs."""
-
-HEALTH_CHECK, HEALTH_CHECK_PRIORITY = "0:36", 0x36
-"""The packet priority that labels this host's health checks, as nft writes it and as SO_PRIORITY takes it.
-
-A veth clears the priority, so a container cannot forge it.
-"""
-
-PATH_PROBE = "0:3f"
-"""The packet priority that lets the daemon's probes reach another host's VXLAN port, which is closed to all
-other local processes. Setting it takes CAP_NET_ADMIN, and a veth clears it."""
 
 BRIDGE = "mo"
 ANY_BRIDGE = BRIDGE + "?" * NAME_HEX

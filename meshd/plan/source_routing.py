@@ -28,21 +28,15 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from meshd.model import Endpoint, Network, text_ip
+from meshd.plan.claims import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.plan.elements import PROTOCOLS
 from meshd.plan.names import NAME_SERVERS
 from meshd.plan.publish import parse_known
 from meshd.state.networks.lan import LAN_DRIVERS
 
-QUERIES, SERVERS, SPECIFIC, OWN = 32762, 32763, 32764, 32765
-"""Routing rule priorities, just before the main table's 32766. Rules added without one come earlier."""
+QUERIES, SERVERS, SPECIFIC, OWN = CONTAINER_RULE_PRIORITIES
 
 MAIN = 254
-TABLES = 0x6D000000
-"""The lowest number of the routing tables that meshd creates in containers, one per interface name.
-
-A detach does not enter the container, so the interface's routing rules stay. They do no harm, because the
-kernel has emptied their table. The next interface with the same name reuses the table.
-"""
 
 SERVER_PORTS = (1, 32767)
 """The first and last TCP or UDP port below the kernel's ephemeral range (ip_local_port_range)."""
@@ -102,7 +96,7 @@ def source_routes(
     host redirects to its name server. ``shared`` means that the container has another interface on the same
     network, in which case a family gets a table and rules even without a default route.
     """
-    table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
+    table = FIRST_CONTAINER_TABLE + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     published = [one for one in parse_known(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
     udp = sorted({(one.inner, one.inner + one.count - 1) for one in published})
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}

@@ -41,6 +41,7 @@ from string import Template
 
 from meshd.model import text_mac
 from meshd.plan import barrier, names
+from meshd.plan.claims import ACCEPTED_OUT, DEFERRED, REFUSED
 from meshd.plan.elements import SetSpec
 from meshd.plan.served import SERVICES_MAC
 from meshd.policy import kubeproxy, masqueraded, portroles, refusal, tracking
@@ -54,7 +55,6 @@ from meshd.policy.words import (
     OUT,
     PORT,
     PROTOCOL,
-    REFUSED,
     VERSIONS,
     learned_set,
     render,
@@ -330,11 +330,11 @@ def _bridge_chains() -> str:
         services=text_mac(SERVICES_MAC),
         veths=names.VETH,
         refused=REFUSED,
-        deferred=kubeproxy.DEFERRED,
+        deferred=DEFERRED,
         overflow=OVERFLOW,
         judged_in=barrier.JUDGED_IN,
         judged_out=barrier.JUDGED_OUT,
-        accepted_out=barrier.ACCEPTED_OUT,
+        accepted_out=ACCEPTED_OUT,
     )
     for version in VERSIONS:
         said = words(IN, version)

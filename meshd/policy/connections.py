@@ -19,10 +19,11 @@ from meshd.kernel import failures, interfaces
 from meshd.kernel.firewall import nflog, nftelements
 from meshd.kernel.netlink import netlink
 from meshd.plan import elements, names
+from meshd.plan.claims import CONNECTION_LOG_GROUP
 from meshd.plan.elements import PREFIX, Element, Elements, Usage, Value
 from meshd.policy.chains import SETS
 from meshd.policy.tables import port_of
-from meshd.policy.tracking import LASTING, LOG_GROUP
+from meshd.policy.tracking import LASTING
 from meshd.policy.words import FAMILY, IN
 
 log = structlog.get_logger()
@@ -60,7 +61,7 @@ class Connections:
                     saved = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Period])
                     self._periods = saved or self._periods
                 try:
-                    self._log = nflog.PacketLog(LOG_GROUP)
+                    self._log = nflog.PacketLog(CONNECTION_LOG_GROUP)
                 except KernelError as error:
                     log.debug("new connections cannot be followed", error=error.what)
                     return 0

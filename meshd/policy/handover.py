@@ -13,14 +13,13 @@ from pathlib import Path
 from string import Template
 
 from meshd.plan import barrier, names
+from meshd.plan.claims import DEFERRED, HEALTH_CHECK, UNJUDGED
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
-from meshd.policy.kubeproxy import DEFERRED
 from meshd.policy.ledger import Ledger
 from meshd.runtime.reconcile import Reconciler
 
-_UNJUDGED = "0:39"  # the priority with which a packet enters the policy's rules
 _ENTERED = 0x40000000  # this bit of the mark shows that the table already existed when the packet entered
 
 _RESOLVERS = {
@@ -66,7 +65,7 @@ def _chains() -> str:
     words = {
         "entered": _ENTERED,
         "cleared": 0xFFFFFFFF ^ _ENTERED,
-        "unjudged": _UNJUDGED,
+        "unjudged": UNJUDGED,
         "deferred": DEFERRED,
     }
     inbound = "oifname @m_receivers", -180, barrier.JUDGED_IN
@@ -75,7 +74,7 @@ def _chains() -> str:
         "forward": inbound,
         "output": inbound,
     }
-    return _ENTER.substitute(words, health=names.HEALTH_CHECK) + "".join(
+    return _ENTER.substitute(words, health=HEALTH_CHECK) + "".join(
         _AROUND.substitute(words, hook=hook, port=port, before=at - 1, after=at + 1, judged=judged)
         for hook, (port, at, judged) in hooks.items()
     )

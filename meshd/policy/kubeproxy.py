@@ -22,6 +22,7 @@ from collections.abc import Mapping
 
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
 from meshd.plan import barrier, names
+from meshd.plan.claims import DEFERRED, DEFERRED_TRACKED, DEFERRED_TRANSLATED, REFUSED
 from meshd.plan.elements import LEARNED_SIZE, SetSpec, for_ip
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.records import Policies
@@ -35,7 +36,6 @@ from meshd.policy.words import (
     OUT,
     PORT,
     PROTOCOL,
-    REFUSED,
     VERSIONS,
     learned_set,
     render,
@@ -45,8 +45,6 @@ from meshd.state.endpoints import EndpointIndex
 from meshd.state.networks.kubernetes import is_kubernetes
 
 FLAG = barrier.POD_REPLY
-# The priorities of a packet whose verdict is deferred: before conntrack has seen it, and afterwards.
-DEFERRED, _TRACKED, _TRANSLATED = "0:3a", "0:3b", "0:3d"
 _OWN_CALL_TTL, _FORWARDED_TTL, _HARMLESS_TTL = 58, 59, 60
 _UNTRANSLATED_S = 60
 
@@ -69,8 +67,8 @@ _LATE = f"""
 
 	chain m_late {{
 		meta mark set meta mark | {barrier.JUDGED_OUT}
-		meta priority {_TRANSLATED} goto m_late_translated
-		meta priority {_TRACKED} goto m_late_tracked
+		meta priority {DEFERRED_TRANSLATED} goto m_late_translated
+		meta priority {DEFERRED_TRACKED} goto m_late_tracked
 		jump m_out
 		meta priority {REFUSED} drop
 	}}
@@ -124,8 +122,8 @@ CHAINS = f"""
 	}}
 
 	chain m_deferred {{
-		ct direction original meta priority set {_TRACKED}
-		ct status dnat ct direction original meta priority set {_TRANSLATED}
+		ct direction original meta priority set {DEFERRED_TRACKED}
+		ct status dnat ct direction original meta priority set {DEFERRED_TRANSLATED}
 	}}
 
 	chain m_forward {{

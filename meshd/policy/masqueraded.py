@@ -11,7 +11,8 @@ gateway's address. Replies carry no number, so the map ``masqueraded`` remembers
 import zlib
 from collections.abc import Iterable
 
-from meshd.plan import barrier, names
+from meshd.plan import names
+from meshd.plan.claims import ACCEPTED_OUT
 from meshd.plan.elements import LEARNED_SIZE, Elements, SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.words import ADDRESSES, BACK, CLASS, FAMILY, IN, PORT, learned_set, render, words
@@ -35,7 +36,7 @@ INET_CHAINS = f"""
 	}}
 
 	chain m_number {{
-		meta priority {barrier.ACCEPTED_OUT} accept
+		meta priority {ACCEPTED_OUT} accept
 		ct direction original ip daddr @m_callees4 meta priority set ip saddr map @m_numbers4
 		ct direction original ip6 daddr @m_callees6 meta priority set ip6 saddr map @m_numbers6
 	}}

@@ -15,6 +15,7 @@ a conntrack zone of its own, so that it works in mid-connection and ends with th
 """
 
 from meshd.plan import names
+from meshd.plan.claims import REFUSAL_ZONE, REFUSED
 from meshd.plan.elements import SetSpec
 from meshd.policy.words import (
     ADDRESSES,
@@ -25,14 +26,12 @@ from meshd.policy.words import (
     NUMBER,
     OUT,
     PORT,
-    REFUSED,
     VERSIONS,
     learned_set,
     render,
     words,
 )
 
-ZONE = 7954
 _PENDING_S, _PENDING_MAX = 1, 1 << 18  # while a set of refused packets is full, further ones are dropped
 _HEADER_BITS, _ICMP_BITS = {4: 160, 6: 320}, 64
 
@@ -98,7 +97,7 @@ _REFUSED = f'meta priority {REFUSED} iifname "{names.BRIDGE}*"'
 INET_CHAINS = f"""
 	chain m_zone {{
 		type filter hook prerouting priority raw + 10; policy accept;
-		{_REFUSED} ct original zone set {ZONE}
+		{_REFUSED} ct original zone set {REFUSAL_ZONE}
 	}}
 
 	chain m_translate {{

@@ -33,7 +33,7 @@ rules then see the requests come from the container's own address, but the repli
 The rules with ``$own_call`` and ``selves`` connect the two.
 """
 
-from meshd.plan import names
+from meshd.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK
 from meshd.plan.elements import LEARNED_SIZE, SetSpec
 from meshd.policy.words import (
     ADDRESSES,
@@ -64,8 +64,6 @@ BRIEF_RATE = (20_000, 40_000)
 # time to cut back a set that fills (tracker.py).
 OPEN_RATE = (4_000, 30_000)
 
-LOG_GROUP = 7953
-"""The NFLOG group to which the rules report the entries that they add to and delete from LASTING."""
 
 LASTING = tuple(f"{name}_{way}{v}" for name in ("open", "flows", "others") for way in BACK for v in VERSIONS)
 """The sets of open TCP connections, UDP flows and other flows. The name ends in the connection's direction.
@@ -333,7 +331,7 @@ _ICMP_BITS = 64
 
 def _log(sign: str, name: str, way: str) -> str:
     """Return the statement that reports a change of the set ``name`` to connections.py."""
-    return f'log prefix "{sign} {name} {way}" group {LOG_GROUP} snaplen 64'
+    return f'log prefix "{sign} {name} {way}" group {CONNECTION_LOG_GROUP} snaplen 64'
 
 
 def _rate(rate: tuple[int, int], factor: int = 1) -> str:
@@ -345,7 +343,7 @@ def _direction(way: str, version: int) -> str:
     protocol, source, bits, header = _LAYOUT[version]
     peer, quoted_peer = (source, source + bits) if way == IN else (source + bits, source)
     said |= {
-        "health": names.HEALTH_CHECK,
+        "health": HEALTH_CHECK,
         "discovery": _DISCOVERY,
         "errors": _ERRORS[version],
         "own_call": said["flow"].replace(said["peer"], said["own"]),

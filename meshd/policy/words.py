@@ -7,6 +7,7 @@ A packet has a direction, and so has its connection: that of the packet which op
 from string import Template
 
 from meshd.plan import names
+from meshd.plan.claims import REFUSED
 from meshd.plan.elements import expiry
 
 FAMILY = "bridge"
@@ -22,7 +23,6 @@ ADDRESSES = {4: "ipv4_addr", 6: "ipv6_addr"}
 # clears the priority, so a container cannot choose it. These are its values apart from class numbers.
 PASSES = "0:0"
 UNDECIDED = "0:1"
-REFUSED = "0:38"  # the packet is on its way to the host, which answers it with an error
 
 
 def words(way: str, version: int, opened: str = "") -> dict[str, str]:

@@ -4,18 +4,13 @@ from collections.abc import Iterable, Sequence
 
 from meshd.model import Endpoint, HostId, Network, NetworkId, Service
 from meshd.plan import names, portranges
+from meshd.plan.claims import ENTRY_ZONES
 from meshd.plan.elements import Elements, Value
 from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
 from meshd.services.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.services.table import Backend
-
-ZONES = range(0x1000, 0x4000)
-"""The conntrack zones for connections that other hosts forward here, one zone per host.
-
-A zone's number is also used as a firewall mark, so the range avoids the mark bits of kube-proxy.
-"""
 
 
 def family(ip: bytes) -> int:
@@ -135,7 +130,7 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
     return found
 
 
-def zones(ids: Iterable[bytes], numbers: Sequence[int] = ZONES) -> dict[bytes, int]:
+def zones(ids: Iterable[bytes], numbers: Sequence[int] = ENTRY_ZONES) -> dict[bytes, int]:
     """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
     owners: dict[int, bytes] = {}
     for id_ in sorted(ids)[: len(numbers)]:

@@ -14,6 +14,7 @@ import trio
 
 from meshd.model import Address, Endpoint, Network, text_ip
 from meshd.plan import names
+from meshd.plan.claims import HEALTH_CHECK_PRIORITY
 from meshd.services.checkspec import Check
 
 CLOSE_S = 0.2  # how long a server has to close its side before the connection is reset
@@ -126,7 +127,7 @@ async def _socket(route: Route) -> trio.socket.SocketType:
     sock = None
     try:
         sock = trio.socket.socket(socket.AF_INET6 if ":" in route.address else socket.AF_INET)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, HEALTH_CHECK_PRIORITY)
         # Without this, a check could follow the default route off this host while the bridge is missing.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, route.device.encode())
         await sock.bind((route.source, 0))

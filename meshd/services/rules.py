@@ -35,7 +35,8 @@ import functools
 import re
 
 from meshd.model import HostId, text_mac
-from meshd.plan import barrier, clamp, names
+from meshd.plan import clamp, names
+from meshd.plan.claims import ACCEPTED_OUT, HEALTH_CHECK
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
@@ -277,14 +278,14 @@ def _render(text: str, versions: str = "46") -> str:
             one = one.replace("NAME_SERVERV", server)
             lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
     constants = {
-        "ACCEPTED_OUT": barrier.ACCEPTED_OUT,
+        "ACCEPTED_OUT": ACCEPTED_OUT,
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "NARROW_BITS": f"{clamp.SECOND_PASS_MASK:#x}",
         "SECOND_PASS": f"{clamp.SECOND_PASS:#x}",
         "STAYS_BRIDGED": f"{clamp.STAYS_BRIDGED:#x}",
         "VXLANS": names.VXLAN,
-        "HEALTH_CHECK": names.HEALTH_CHECK,
+        "HEALTH_CHECK": HEALTH_CHECK,
         "CHECK_MARK": f"{names.OWN_MARKS[0]:#x}",
         "SERVICES_MAC": text_mac(SERVICES_MAC),
     }

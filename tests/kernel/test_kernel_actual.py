@@ -5,11 +5,11 @@ import itertools
 import pytest
 import trio
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.devices import linkdump
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.rows import bymac
 from meshd.plan.changes.ops import DelRoute, PutAddr, PutFdb, PutNeigh, PutRoute
+from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (

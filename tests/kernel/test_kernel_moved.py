@@ -8,7 +8,6 @@ import subprocess
 import msgspec
 import pytest
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.rows import rows
 from meshd.kernel.rows.nexthops import NEXTHOP_BASE
@@ -16,6 +15,7 @@ from meshd.model import Attachment
 from meshd.plan import elements, names
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.ops import DelElement, MoveFdb, PutElement
+from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.plan.desired import desired
 from meshd.plan.objects import FdbKey, FdbTarget
 from tests.kernel.iproute2 import ip_batch

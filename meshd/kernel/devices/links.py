@@ -20,6 +20,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.changes.devices import differing_fields, why_recreate
+from meshd.plan.claims import DELETION_GROUPS
 from meshd.plan.host.parents import mode_conflict
 from meshd.plan.objects import Link
 
@@ -141,7 +142,7 @@ class Links:
             if len(some) > 1:
                 # Deleting a device group deletes all its members, so pick a random group number that no other
                 # device is likely to have.
-                group = secrets.randbits(31) | 1 << 30
+                group = secrets.choice(DELETION_GROUPS)
                 member = linkwrite.group_attribute(group)
                 together = [linkwrite.change(member, index) for index in some]
                 together.append(linkwrite.change(member, kind=linkdump.RTM_DELLINK))

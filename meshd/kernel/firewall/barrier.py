@@ -9,6 +9,7 @@ from meshd.plan import barrier, names
 from meshd.plan.barrier import GuardedDirection, Slot
 from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.plan.changes.kinds import Named
+from meshd.plan.claims import BARRIER_PREFERENCE
 from meshd.plan.objects import Finding, Link
 from meshd.plan.rulesets import Changes
 
@@ -164,5 +165,5 @@ class Barrier:
 
 
 def _named(slot: Slot) -> Named:
-    where = f"dev {slot.device} {slot.hook} pref {tcfilters.PREFERENCE} handle {slot.handle}"
+    where = f"dev {slot.device} {slot.hook} pref {BARRIER_PREFERENCE} handle {slot.handle}"
     return "tc", f"filter {where} (policy barrier)"

@@ -15,7 +15,8 @@ from meshd.kernel.firewall import blockers, foreign
 from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.rows import addresses, rules
-from meshd.plan.names import BRIDGE, NAME_SERVERS, NAME_TABLE, is_ours
+from meshd.plan.claims import NAME_TABLE, RULE_PRIORITY
+from meshd.plan.names import BRIDGE, NAME_SERVERS, is_ours
 from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule
 
@@ -111,6 +112,6 @@ class NameServerAccess:
 @functools.cache
 def _rules(kind: int) -> list[bytes]:
     return [
-        inside.pack_rule(kind, version, Rule(rules.PRIORITY, NAME_TABLE, server))
+        inside.pack_rule(kind, version, Rule(RULE_PRIORITY, NAME_TABLE, server))
         for version, server in zip((4, 6), NAME_SERVERS, strict=True)
     ]

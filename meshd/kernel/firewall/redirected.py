@@ -12,12 +12,7 @@ from meshd.kernel.firewall import conntrack as ct
 from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.frames import attribute, nested
 from meshd.kernel.netlink.netlink import NETLINK_NETFILTER
-
-UNREACHABLE_PRIORITY = 0x53_0001
-"""A socket priority (SO_PRIORITY) that marks a datagram for rejection by our nftables rule.
-
-The rejection makes the kernel send an ICMP error.
-"""
+from meshd.plan.claims import UNREACHABLE_PRIORITY
 
 _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socket.IPPROTO_IPV6, 75)}
 """The socket options IP_TRANSPARENT and IPV6_TRANSPARENT, which allow sending from a non-local address."""

@@ -15,9 +15,8 @@ from meshd.kernel.netlink.netlink import Netlink
 from meshd.model import NetworkId
 from meshd.plan import names
 from meshd.plan.barrier import Hook, Slot, match_mark
+from meshd.plan.claims import SECOND_PASS_PREFERENCE
 from meshd.plan.clamp import SECOND_PASS, SECOND_PASS_MASK
-
-PREFERENCE = tcfilters.PREFERENCE + 1  # after the policy barrier
 
 TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
 TC_ACT_STOLEN = 4
@@ -39,7 +38,9 @@ def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> 
             continue
         ingress, egress = Slot(name, "ingress", 1), Slot(name, "egress", 1)
         if network not in wanted:
-            deleted += [tcfilters.deletion(slot, device, PREFERENCE) for slot in (egress, ingress)]
+            deleted += [
+                tcfilters.deletion(slot, device, SECOND_PASS_PREFERENCE) for slot in (egress, ingress)
+            ]
         elif bridge := link.index_of(names.bridge(network)):
             failures.check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]))
             added += [_filter(ingress, device, "egress", bridge), _filter(egress, device, "ingress", device)]
@@ -52,4 +53,4 @@ def _filter(slot: Slot, device: int, hook: Hook, target: int) -> bytes:
     parameters = frames.attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
     action = frames.string(TCA_ACT_KIND, "mirred") + frames.nested(TCA_ACT_OPTIONS, parameters)
     actions = frames.nested(TCA_BPF_ACT, frames.nested(1, action))
-    return tcfilters.addition(slot, device, _IS_MARKED, PREFERENCE, actions)
+    return tcfilters.addition(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)

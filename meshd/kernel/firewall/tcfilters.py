@@ -12,9 +12,7 @@ from meshd.errors import KernelError
 from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.plan.barrier import INSTRUCTION, PASS, Hook, Slot
-
-PREFERENCE = 53
-"""The tc preference of meshd's filters. It is low, because an earlier filter could accept a packet first."""
+from meshd.plan.claims import BARRIER_PREFERENCE
 
 RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
 RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
@@ -34,7 +32,7 @@ def deleted_from(kind: int, message: bytes) -> int:
     ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
     """
     _, index, handle, _, info = _TCMSG.unpack_from(message)
-    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, PREFERENCE)
+    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, BARRIER_PREFERENCE)
     return int(index) if ours else 0
 
 
@@ -52,7 +50,7 @@ def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
     filters = {}
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            which = _TCMSG.pack(0, index, 0, parent, _info(PREFERENCE))
+            which = _TCMSG.pack(0, index, 0, parent, _info(BARRIER_PREFERENCE))
             asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
             for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, _TCMSG):
                 program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
@@ -108,13 +106,13 @@ def _head(slot: Slot, index: int, preference: int) -> bytes:
     return head + frames.string(TCA_KIND, "bpf")
 
 
-def deletion(slot: Slot, index: int, preference: int = PREFERENCE) -> bytes:
+def deletion(slot: Slot, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
     """Pack a request that deletes a filter."""
     return frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index, preference))
 
 
 def addition(
-    slot: Slot, index: int, program: bytes, preference: int = PREFERENCE, actions: bytes = b""
+    slot: Slot, index: int, program: bytes, preference: int = BARRIER_PREFERENCE, actions: bytes = b""
 ) -> bytes:
     """Pack a request that adds or replaces a filter. Without ``actions``, the program returns the verdict."""
     options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))

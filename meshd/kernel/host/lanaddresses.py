@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
-from meshd.config import LAN_ADDRESS_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.devices import linkdump
@@ -21,6 +20,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.kernel.rows.addresses import AddressInfo
 from meshd.model import text_ip
+from meshd.plan.claims import LAN_ADDRESS_PROTOCOL
 from meshd.plan.objects import Addr
 
 ARPHRD_ETHER, IFF_NOARP, IFA_F_NOPREFIXROUTE = 1, 0x80, 0x200

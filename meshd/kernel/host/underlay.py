@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.config import LAN_ADDRESS_PROTOCOL, MTU_DEFAULT, ROUTE_PROTOCOL
+from meshd.config import MTU_DEFAULT
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
 from meshd.kernel.devices.linkdump import LinkInfo
@@ -20,6 +20,7 @@ from meshd.kernel.rows import addresses, hostroutes
 from meshd.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTA_PREFSRC, RTM_GETROUTE, RTMSG, RTN_UNICAST
 from meshd.model import text_ip
 from meshd.plan import names
+from meshd.plan.claims import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.plan.host import ownaddress
 from meshd.plan.host.ownaddress import AddressCriteria, LocalAddress
 from meshd.state.addresses.layout import Prefix

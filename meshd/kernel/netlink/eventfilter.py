@@ -13,9 +13,9 @@ import ctypes
 import socket
 import struct
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE
 from meshd.kernel.rows.rows import AF_BRIDGE, NTF_EXT_LEARNED, NUD_NOARP, NUD_PERMANENT, RTM_NEWNEIGH
+from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.wire.filter import Instruction, pack
 
 _LD_WORD, _LD_HALF, _LD_BYTE = 0x20, 0x28, 0x30  # BPF_LD | size | BPF_ABS; multi-byte loads are big-endian

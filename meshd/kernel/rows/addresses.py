@@ -9,8 +9,8 @@ import struct
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from meshd.config import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
+from meshd.plan.claims import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.plan.objects import Addr
 
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22

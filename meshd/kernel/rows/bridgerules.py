@@ -1,7 +1,7 @@
 """Routing rules that let the host route packets from an internal network's bridge back into that bridge.
 
 The host does that when a container connects to a service on its own network. The route into an internal
-network is only in the table names.NAME_TABLE, so the host needs the rule ``iif BRIDGE lookup NAME_TABLE``.
+network is only in the table claims.NAME_TABLE, so the host needs the rule ``iif BRIDGE lookup NAME_TABLE``.
 """
 
 import errno
@@ -11,7 +11,8 @@ from collections.abc import Set
 from meshd.kernel import failures
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import rules
-from meshd.plan.names import BRIDGE, NAME_TABLE
+from meshd.plan.claims import NAME_TABLE, RULE_PRIORITY
+from meshd.plan.names import BRIDGE
 
 _IGNORED = (errno.EEXIST, errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 
@@ -46,4 +47,4 @@ def _read(link: netlink.Netlink) -> dict[tuple[int, str], bool]:
 
 def _pack(kind: int, family: int, bridge: str) -> bytes:
     match = frames.string(rules.FRA_IIFNAME, bridge) + rules.AS_KERNEL
-    return rules.request(kind, family, rules.PRIORITY, NAME_TABLE, match)
+    return rules.request(kind, family, RULE_PRIORITY, NAME_TABLE, match)

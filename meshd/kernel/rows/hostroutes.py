@@ -11,13 +11,9 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
+from meshd.plan.claims import LIMIT_METRIC, ROUTE_METRIC, ROUTE_PROTOCOL
 from meshd.plan.objects import Route
-
-# The default metric of our routes. It is an unusual number, so that we never replace another program's route.
-ROUTE_METRIC = 7947
-LIMIT_METRIC = ROUTE_METRIC - 1  # of the routes for narrow paths, which tunnelroutes.py maintains
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15

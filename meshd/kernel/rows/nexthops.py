@@ -8,8 +8,9 @@ import errno
 import struct
 from collections.abc import Iterable
 
-from meshd.config import ROUTE_PROTOCOL, VXLAN_PORT
+from meshd.config import VXLAN_PORT
 from meshd.kernel.netlink import frames, netlink
+from meshd.plan.claims import ROUTE_PROTOCOL
 
 # The base of the nexthop ids that earlier versions created. An id was this base plus 23 bits of hash(host
 # id), plus 0x800000 if the nexthop was a group.

@@ -8,10 +8,10 @@ import errno
 import socket
 from collections.abc import Mapping, Set
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel import failures, interfaces
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
+from meshd.plan.claims import ROUTE_PROTOCOL, RULE_PRIORITY
 
 FRA_FWMARK, FRA_FWMASK = 10, 16
 
@@ -64,7 +64,7 @@ def _read(link: netlink.Netlink, wanted_mask: int) -> dict[tuple[int, int], int]
 
 def _rule(kind: int, family: int, mark: int, mask: int) -> bytes:
     match = frames.u32(FRA_FWMARK, mark) + frames.u32(FRA_FWMASK, mask) + rules.AS_KERNEL
-    return rules.request(kind, family, rules.PRIORITY, mark, match)
+    return rules.request(kind, family, RULE_PRIORITY, mark, match)
 
 
 def _route(kind: int, flags: int, family: int, table: int, index: int) -> bytes:

@@ -11,10 +11,6 @@ FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 21, 22, 23, 24
 FIB_RULE_INVERT, FIB_RULE_IIF_DETACHED, FIB_RULE_FIND_SADDR = 0x2, 0x8, 0x10000
 FR_ACT_TO_TBL = 1
 
-# The priority of our routing rules on the host. It is early enough that a VPN's rules cannot divert the
-# packets. It is not 0 or 1, because the kernel gives a rule that is added without a priority the next lower
-# number, which must be free.
-PRIORITY = 53
 # An attribute that labels a routing rule as the kernel's. systemd-networkd deletes other programs' routing
 # rules unless they have this label.
 AS_KERNEL = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))

@@ -16,13 +16,11 @@ from collections.abc import Container, Iterable, Mapping
 
 import msgspec
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel import failures, interfaces
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
 from meshd.kernel.rows.hostroutes import (
-    LIMIT_METRIC,
     LIMIT_PROTOCOL,
     RTA_DST,
     RTA_GATEWAY,
@@ -32,11 +30,16 @@ from meshd.kernel.rows.hostroutes import (
     RTAX_MTU,
     RTMSG,
 )
-from meshd.plan.names import NAME_TABLE, RECEIVED_TABLE
+from meshd.plan.claims import (
+    FIRST_TUNNEL_TABLE,
+    LIMIT_METRIC,
+    NAME_TABLE,
+    RECEIVED_TABLE,
+    ROUTE_PROTOCOL,
+    RULE_PRIORITY,
+)
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
-
-FIRST_TABLE = 79_500_000  # a cluster's routing table is this number plus its VXLAN port
 
 RTA_SRC, RTA_VIA, RTA_ENCAP, RTA_IP_PROTO, RTA_DPORT = 2, 18, 22, 27, 29
 RTM_F_FIB_MATCH, RTNH_F_ONLINK = 0x2000, 4
@@ -59,7 +62,7 @@ class TunnelRoutes:
     def __init__(self, link: netlink.Netlink, vxlan_port: int) -> None:
         self._link = link
         self._port = vxlan_port
-        self._table = FIRST_TABLE + vxlan_port
+        self._table = FIRST_TUNNEL_TABLE + vxlan_port
 
     def held(self) -> dict[bytes, int]:
         """Return the MTU of each peer that has a route in the table."""
@@ -194,14 +197,14 @@ class TunnelRoutes:
         match += frames.attribute(rules.FRA_IP_PROTO, bytes([socket.IPPROTO_UDP]))
         for attribute, value in ((rules.FRA_SPORT_RANGE, source_ports), (rules.FRA_DPORT_RANGE, ports)):
             match += frames.attribute(attribute, value) if value else b""
-        return rules.request(kind, family, rules.PRIORITY, self._table, match)
+        return rules.request(kind, family, RULE_PRIORITY, self._table, match)
 
 
 def _received_rule(kind: int) -> bytes:
     """Pack a request about the rule ``not iif lo lookup RECEIVED_TABLE``, which all clusters share."""
     match = frames.string(rules.FRA_IIFNAME, "lo") + rules.AS_KERNEL
     return rules.request(
-        kind, socket.AF_INET, rules.PRIORITY, RECEIVED_TABLE, match, flags=rules.FIB_RULE_INVERT
+        kind, socket.AF_INET, RULE_PRIORITY, RECEIVED_TABLE, match, flags=rules.FIB_RULE_INVERT
     )
 
 

@@ -20,13 +20,13 @@ import errno
 import socket
 from collections.abc import Collection, Iterator, Sequence
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.devices import linkdump, linkwrite
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes, rules
 from meshd.kernel.rows.hostroutes import RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTA_TABLE, RTMSG, RTN_UNICAST
+from meshd.plan.claims import FALLBACK_METRIC, FLUSH_RULE_PRIORITY, ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import (
     LOCAL_ROUTE,
@@ -43,7 +43,6 @@ from meshd.plan.tunnel import (
 RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 RTN_UNREACHABLE = 7
 
-FALLBACK_METRIC = 4_000_000_000  # so high that any other route to the same prefix takes precedence
 # The MTU of the veth pair that discards tunnel packets while WireGuard is down. If it were smaller than the
 # packets, the VXLAN device would tell containers to lower their path MTU.
 SINK_MTU = 65535
@@ -105,7 +104,7 @@ class Barrier:
             # A VXLAN device may have cached another table's route while ours was missing. A new route does
             # not invalidate that cache, but any change of the rules does, even one that is undone at once.
             kinds = (rules.RTM_NEWRULE, rules.RTM_DELRULE)
-            send(self._netlink, [_rule(kind, want.prefix, rules.PRIORITY + 1) for kind in kinds])
+            send(self._netlink, [_rule(kind, want.prefix, FLUSH_RULE_PRIORITY) for kind in kinds])
 
     def remove(self, sink: str, prefix: bytes) -> None:
         """Delete the tunnel's routing rule, ``unreachable`` route and packet-discarding veth pair."""
@@ -191,7 +190,7 @@ class Barrier:
             if (destination, bits, table) == (prefix, PREFIX_BITS, LOCAL_TABLE):
                 ours.add(priority)
             elif priority == 0 and not (destination.startswith(SITE) and table == LOCAL_TABLE):
-                wanted = rules.PRIORITY
+                wanted = RULE_PRIORITY
         return ours, wanted
 
 

@@ -19,8 +19,8 @@ from collections.abc import Hashable
 
 from meshd.model import NetworkId
 from meshd.plan import names
+from meshd.plan.claims import UPLINK_LABEL
 from meshd.plan.elements import SetSpec
-from meshd.plan.firewall import UPLINK_LABEL
 from meshd.plan.rulesets import Ruleset
 
 HALF_CLOSED_S = 6 * 3600

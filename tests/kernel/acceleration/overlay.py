@@ -16,13 +16,13 @@ import pytest
 from meshd.acceleration import filters, loader
 from meshd.acceleration.libbpf import Unsupported
 from meshd.acceleration.maps import Address, Location, Maps, Underlay
-from meshd.acceleration.rules import SAMPLED_PRIORITY
 from meshd.kernel.firewall import conntrack
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
 from meshd.plan import names
 from meshd.plan.changes.diff import diff
+from meshd.plan.claims import SAMPLED_PRIORITY
 from meshd.plan.desired import desired
 from meshd.plan.view import View
 from tests.kernel.iproute2 import ip_batch

@@ -18,6 +18,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import tcfilters
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.plan import barrier
+from meshd.plan.claims import ACCELERATION_PREFERENCE
 from tests.kernel.acceleration.crafted import waiting
 from tests.kernel.acceleration.overlay import PORT, VXLAN_PORT, load
 from tests.kernel.iproute2 import ip_batch
@@ -91,7 +92,7 @@ def test_the_qdisc_stays_for_a_filter_that_came_later(device, hook):
     preferences = [
         each["pref"] for each in device.netns.json("tc", "-j", "filter", "show", "dev", "dev0", "ingress")
     ]
-    assert preferences[-1] == filters.PREFERENCE
+    assert preferences[-1] == ACCELERATION_PREFERENCE
     device.detach()
     assert "u32" in device.tc(f"filter show dev dev0 {hook}")
     assert filters.NAME not in device.state()
@@ -118,7 +119,9 @@ def test_two_clusters_share_a_device(device):
 
 @pytest.mark.parametrize("kind", [U32, f"protocol all handle {VXLAN_PORT} bpf bytecode '1,6 0 0 0'"])
 def test_another_programs_filter_in_the_same_place_is_left_alone(device, kind):
-    device.tc("qdisc add dev dev0 clsact", f"filter add dev dev0 ingress pref {filters.PREFERENCE} {kind}")
+    device.tc(
+        "qdisc add dev dev0 clsact", f"filter add dev dev0 ingress pref {ACCELERATION_PREFERENCE} {kind}"
+    )
     before = device.state()
     with pytest.raises(KernelError, match="the tc filter for acceleration"):
         device.attach()

@@ -22,6 +22,7 @@ from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Servi
 from meshd.monitor import frames
 from meshd.plan import desired, names
 from meshd.plan.changes.diff import diff
+from meshd.plan.claims import NAME_TABLE
 from meshd.plan.objects import Kernel, Link
 from meshd.plan.served import Served
 from meshd.plan.view import View
@@ -95,7 +96,7 @@ def program(host, me, network, endpoints, settings):
         host.write(ruleset)
     host.call(host.kernel.route_within, {names.bridge(NET)} if network.internal else set(), set())
     for version, server in zip(("-4", "-6"), names.NAME_SERVERS, strict=True):  # the name server's own rule
-        wires.ip("-n", host.ns, version, "rule", "add", "from", server, "lookup", str(names.NAME_TABLE))
+        wires.ip("-n", host.ns, version, "rule", "add", "from", server, "lookup", str(NAME_TABLE))
 
 
 @pytest.mark.guest

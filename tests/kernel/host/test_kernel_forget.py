@@ -10,6 +10,7 @@ import pytest
 from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES
 from meshd.plan import names
+from meshd.plan.claims import NAME_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 from tests.kernel.layout import ip
@@ -74,7 +75,7 @@ def test_a_purge_removes_the_routes_for_narrow_paths_which_the_reconciler_leaves
     limits = {
         Route(OURS, ip(address), b"", table=table): 1300
         for address in ("10.1.0.2", "fd01::2")
-        for table in (LOCAL_TABLE, names.NAME_TABLE)
+        for table in (LOCAL_TABLE, NAME_TABLE)
     }
     with netns.call(Namespace) as kernel:
         netns.call(kernel.tunnel_routes.limit, limits, {OURS})

@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from meshctl.lab.host import wait_for
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
@@ -31,6 +30,7 @@ from meshd.plan.changes.ops import (
     PutRoute,
     SetFirewall,
 )
+from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.plan.elements import element
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
 from tests.kernel.iproute2 import ip_batch, wait_for_address_event

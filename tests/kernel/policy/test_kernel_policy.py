@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from meshd.plan import names
+from meshd.plan.claims import HEALTH_CHECK_PRIORITY
 from meshd.policy.records import Policies
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, id_of, port
 from tests.support.policy_bridge import (
@@ -171,7 +171,7 @@ def test_dns_queries_and_health_checks_need_no_rule(site, version):
     unmarked = flow(HOST, 2, version=version)
     assert not site.passes(unmarked, False)
     with site.socket(unmarked.source, socket.SOCK_STREAM) as checker:
-        checker.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
+        checker.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, HEALTH_CHECK_PRIORITY)
         checker.settimeout(LIMIT_S)
         checker.connect((text(unmarked.destination), 80))
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses, bulk, fdbdump, rows
+from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey
 
 MACS = st.binary(min_size=6, max_size=6)

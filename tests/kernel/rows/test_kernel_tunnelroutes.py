@@ -6,8 +6,8 @@ import pytest
 
 from meshd.kernel.namespace import Namespace
 from meshd.plan import clamp
+from meshd.plan.claims import RECEIVED_TABLE
 from meshd.plan.firewall import render
-from meshd.plan.names import RECEIVED_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 from meshd.state.pathcheck import Limit

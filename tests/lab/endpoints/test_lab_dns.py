@@ -17,7 +17,8 @@ from meshctl.lab.daemon import Manager
 from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.netns import inside
 from meshd.model import Address
-from meshd.plan.names import NAME_PORT, NAME_SERVERS, NAME_TABLE
+from meshd.plan.claims import NAME_TABLE
+from meshd.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.runtime.sockets import bind
 from tests.lab.labtools import Attach, Attached, NewNetwork
 from tests.support.safety import promise

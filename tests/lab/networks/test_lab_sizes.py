@@ -16,8 +16,7 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from meshd.kernel.rows.hostroutes import LIMIT_METRIC
-from meshd.kernel.rows.tunnelroutes import FIRST_TABLE
+from meshd.plan.claims import FIRST_TUNNEL_TABLE, LIMIT_METRIC
 from tests.ethtool import ETHTOOL_SGSO, ETHTOOL_STSO
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, switch
@@ -159,7 +158,9 @@ def lost_sizes(flows, protocol, *, learning=False, sizes=()):
 def tunnel_mtus(host):
     """Return the MTU of each route in the host's table for tunnels."""
     shown = json.loads(wires.ip("-n", host.ns, "-j", "route", "show", "table", "all"))
-    return sorted(each["metrics"][0]["mtu"] for each in shown if each.get("table") == str(FIRST_TABLE + 4789))
+    return sorted(
+        each["metrics"][0]["mtu"] for each in shown if each.get("table") == str(FIRST_TUNNEL_TABLE + 4789)
+    )
 
 
 def is_clamping(host):

@@ -1,0 +1,114 @@
+"""The numbers of the kernel resources that meshd claims on a host. Packet marks are in marks.py.
+
+Other programs take their numbers from the same spaces, so choose every new number here.
+"""
+
+# Routing tables
+
+NAME_TABLE = 7953
+"""The routing table with the routes into internal networks, which the main table lacks.
+
+Only the name server's answers use it, and packets that such a network sends to its own services.
+"""
+
+RECEIVED_TABLE = 7955
+"""The routing table that only received IPv4 packets use. hosts/pathlimits.py says why it is needed."""
+
+FIRST_TUNNEL_TABLE = 79_500_000  # a cluster's table for narrow paths is this number plus its VXLAN port
+
+FIRST_CONTAINER_TABLE = 0x6D000000
+"""The lowest number of the routing tables that meshd creates in containers, one per interface name.
+
+A detach does not enter the container, so the interface's routing rules stay. They do no harm, because the
+kernel has emptied their table. The next interface with the same name reuses the table.
+"""
+
+# Priorities of routing rules
+
+RULE_PRIORITY = 53
+"""The priority of meshd's routing rules on the host.
+
+It is early enough that a VPN's rules cannot divert the packets. It is not 0 or 1, because the kernel gives a
+rule that is added without a priority the next lower number, which must be free.
+"""
+
+FLUSH_RULE_PRIORITY = 54  # of a rule that is added and deleted at once, to invalidate cached routes
+
+CONTAINER_RULE_PRIORITIES = range(32762, 32766)
+"""In containers, just before the main table's 32766. Rules added without a priority come earlier."""
+
+# Protocols and metrics of routes and addresses
+
+ROUTE_PROTOCOL = 109  # identifies meshd's addresses and routes in the kernel
+LAN_ADDRESS_PROTOCOL = 110  # the same for services' LAN addresses, which the reconciler leaves alone
+
+ROUTE_METRIC = 7947  # the default; it is unusual, so that meshd never replaces another program's route
+LIMIT_METRIC = 7946  # of the routes for narrow paths
+FALLBACK_METRIC = 4_000_000_000  # so high that any other route to the same prefix takes precedence
+
+# Preferences of tc filters
+
+BARRIER_PREFERENCE = 53  # low, because an earlier filter could accept a packet first
+SECOND_PASS_PREFERENCE = 54  # after the policy barrier
+ACCELERATION_PREFERENCE = 65000  # last, because later filters would miss redirected packets
+
+# Conntrack zones and labels
+
+DNS_ZONE = 7953  # of redirected DNS queries
+REFUSAL_ZONE = 7954  # of denied packets that the host answers with an error
+
+ENTRY_ZONES = range(0x1000, 0x4000)
+"""The conntrack zones for connections that other hosts forward here, one zone per host.
+
+A zone's number is also used as a firewall mark, so the range avoids the mark bits of kube-proxy.
+"""
+
+UPLINK_LABEL = 126
+"""Labels connections whose replies must leave by the interface that the request came from.
+
+A conntrack mark would interfere with operators' routing rules, which use the whole mark.
+"""
+
+FEED_LABEL = 125  # labels connections to the feeds, while they are turned on (feeds/guard.py)
+
+# NFLOG groups. A cluster's VXLAN port is also the number of its group for oversized packets.
+
+CONNECTION_LOG_GROUP = 7953  # the policy's rules report the connections that they start and stop tracking
+
+# Packet priorities that serve as labels: text for nft, numbers for SO_PRIORITY. A veth clears the priority,
+# so a container cannot forge one.
+
+FORWARDED_QUERY = "0:35"
+"""Labels a DNS query that a container forwards for another machine.
+
+The name server knows its clients by source address, so such a query is not redirected to it.
+"""
+
+DOCKER_QUERY, DOCKER_QUERY_PRIORITY = "0:35", 0x35
+"""Inside a Docker container, labels the DNS queries that the daemon passes on to Docker."""
+
+HEALTH_CHECK, HEALTH_CHECK_PRIORITY = "0:36", 0x36  # this host's health checks
+
+ACCEPTED_OUT = "0:37"
+"""Also stands for the mark JUDGED_OUT, until the packet is about to leave the bridge.
+
+With br_netfilter, other programs' rules run in between, and some overwrite the whole mark, as wg-quick's do.
+"""
+
+REFUSED = "0:38"  # a denied packet on its way to the host, which answers it with an error
+UNJUDGED = "0:39"  # a packet that enters the policy's rules during a handover (policy/handover.py)
+DEFERRED = "0:3a"  # a packet whose verdict waits for conntrack (policy/kubeproxy.py)
+DEFERRED_TRACKED = "0:3b"  # the same packet after conntrack has seen it
+FROM_NODE = "0:3c"  # a packet that has entered the bridge through the Kubernetes node's own port
+DEFERRED_TRANSLATED = "0:3d"  # a deferred packet whose destination kube-proxy has translated
+SAMPLED_PRIORITY = 0x3E  # a packet that the acceleration's programs pass to the bridge as a sample
+
+PATH_PROBE = "0:3f"
+"""Lets the daemon's probes reach another host's VXLAN port, which is closed to all other local processes."""
+
+UNREACHABLE_PRIORITY = 0x53_0001  # a datagram that meshd's rule rejects, so that the kernel sends an error
+FIRST_QUERY_LABEL = 0x5300_0000  # XOR a veth's ifindex: the DNS queries from that port of Docker's bridge
+
+# Device groups
+
+DELETION_GROUPS = range(1 << 30, 1 << 31)  # devices join a random one of these to be deleted together
