@@ -8,14 +8,15 @@ A chain must not be bound to a device, as chains of the netdev family are. Linux
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Container, Hashable, Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId
-from meshd.plan import elements
+from meshd.plan import barrier, elements
 from meshd.plan.elements import Element, Elements, SetSpec, Value
+from meshd.plan.kerneloptions import MissingOptionError
 
 Changes = dict[Element, bytes | None]
 """The new data of each changed nftables set element, or None if the element is no longer wanted."""
@@ -135,7 +136,22 @@ class Ruleset:
 
     def guards(self, id_: EndpointId) -> bool:
         """Return whether the attach of an endpoint must fail if the kernel refuses the tables."""
-        return True
+        return not self.given_up
+
+    @property
+    def given_up(self) -> bool:
+        """Whether the host does without the tables, because the kernel lacks an option. Never for policy."""
+        return isinstance(self.error, MissingOptionError) and barrier.ALL_SETS.keys().isdisjoint(self.sets)
+
+    def replace_chains(self, chains: Mapping[str, str]) -> None:
+        """Change the rules, in the same families. That recreates the tables, so it must be rare."""
+        if chains != self.chains:
+            self.chains = chains
+            self._changed()
+
+    def has_elements_in(self, sets: Container[str]) -> bool:
+        """Return whether an element is wanted in one of these sets."""
+        return any(element.set in sets for element in self._owners)
 
     def _changed(self) -> None:
         self.active = True

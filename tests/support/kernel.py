@@ -178,6 +178,9 @@ class FakeReconciler:
         self.lost = {}
         self.trouble, self.tunnels = None, NoTunnels()
 
+    def rulesets(self):
+        return []
+
     def refused_filters(self):
         return {}
 

@@ -1,6 +1,7 @@
 """The versions of nft that the tests run: this machine's, and those of two newer Debian releases."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -31,3 +32,25 @@ def use_faulty(monkeypatch: pytest.MonkeyPatch, folder: Path, edit: str) -> None
     program.write_text(f"#!/bin/sh\nsed '{edit}' | PATH='{_PATH}:/usr/sbin' nft \"$@\"\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", os.pathsep.join([str(folder), _PATH]))
+
+
+def refusing(folder: Path, pattern: str) -> Path:
+    """Write an nft that refuses scripts which match ``pattern``, as on a kernel without some option.
+
+    It adds a line to the file ``refused`` in ``folder`` each time, and behaves normally once that is deleted.
+    """
+    program, log = folder / "nft", folder / "refused"
+    real = shutil.copy(shutil.which("nft", path=f"{_PATH}:/usr/sbin"), folder / "real-nft")
+    program.write_text(f"""#!/bin/bash
+script=$(cat)
+if [ -e {log} ] && grep -qE '{pattern}' <<<"$script"; then
+  echo >>{log}
+  echo 'Error: Could not process rule: No such file or directory' >&2
+  exit 1
+fi
+printf '%s\\n' "$script" | {real} "$@"
+""")
+    program.chmod(0o755)
+    log.touch()
+    log.chmod(0o666)
+    return program

@@ -4,14 +4,9 @@ import errno
 
 from meshd.kernel.devices.linkwrite import new_device
 from meshd.kernel.netlink.netlink import Netlink
+from meshd.plan.kerneloptions import OPTIONS
 
-KINDS = {
-    "vxlan": "overlay networks",
-    "macvlan": "macvlan networks",
-    "ipvlan": "ipvlan networks",
-    "vlan": "macvlan and ipvlan networks on a VLAN (8021q)",
-    "wireguard": "encrypted networks with in-kernel WireGuard",
-}
+KINDS = {option.link_kind: option.needed_for for option in OPTIONS if option.link_kind}
 """Maps each device kind to the feature that needs it."""
 
 IMPOSSIBLE_MTU = 2**32 - 1

@@ -10,6 +10,7 @@ from meshd.plan.barrier import GuardedDirection, Slot
 from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.plan.changes.kinds import Named
 from meshd.plan.claims import BARRIER_PREFERENCE
+from meshd.plan.kerneloptions import MissingOptionError
 from meshd.plan.objects import Finding, Link
 from meshd.plan.rulesets import Changes
 
@@ -37,6 +38,11 @@ class Barrier:
     def in_use(self) -> bool:
         """Whether any endpoint is behind the barrier."""
         return bool(self._guarded or self.inherited)
+
+    @property
+    def missing(self) -> int:
+        """The number of refused filters, without those for which the kernel lacks an option."""
+        return sum(not isinstance(error, MissingOptionError) for error in self.refused.values())
 
     def expendable(self, *, keep_pods: bool) -> set[GuardedDirection]:
         """Return the inherited endpoints whose filters may go. ``keep_pods`` exempts NetworkPolicy's."""
@@ -122,7 +128,7 @@ class Barrier:
         missing = [
             finding(slot, "differs" if slot in have else WHY_ABSENT)
             for slot in sorted(wanted)
-            if have.get(slot) != wanted[slot]
+            if have.get(slot) != wanted[slot] and not isinstance(self.refused.get(slot), MissingOptionError)
         ]
         return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
 

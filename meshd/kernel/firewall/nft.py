@@ -25,7 +25,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.firewall.nftsocket import NftSocket
 from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan import names
+from meshd.plan import kerneloptions, names
 from meshd.plan.elements import (
     PREFIX,
     PROTOCOLS,
@@ -136,7 +136,7 @@ class Firewall:
         else:
             handles = self._handles
             listing, seal = self._listing(families)
-            texts = {_hash(text): text for text in (self._text, candidate) if text}
+            texts = {_hash(self._adapted(text)): text for text in (self._text, candidate) if text}
             if (
                 seal is None
                 or seal[1] != listing
@@ -229,6 +229,7 @@ class Firewall:
 
     def _replace(self, text: str, elements: Elements) -> None:
         epoch, self._epoch = self.socket.epoch(), None
+        kerneloptions.check(self._adapted(text), self.socket.options.missing)
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
         # absent.
@@ -237,13 +238,28 @@ class Firewall:
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
         clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
         learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
-        self.socket.run(clear + script(text, elements | learned, self.table, self._sets))
+        self._load(clear, text, elements | learned)
         self._text, self.elements = "", {}
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             listing, _ = self._listing(created)
-            self.socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
+            seal = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}"
+            self.socket.run(f"add chain {created[0]} {self.table} {seal}\n")
         self._text, self.elements, self._epoch = text, elements, epoch
+
+    def _adapted(self, text: str) -> str:
+        """Return a ruleset text without the dispensable statements that this kernel is known to lack."""
+        return kerneloptions.without(text, self.socket.options.missing)
+
+    def _load(self, clear: str, text: str, elements: Elements) -> None:
+        """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
+        try:
+            self.socket.run(clear + script(self._adapted(text), elements, self.table, self._sets))
+        except KernelError as error:
+            if not self.socket.options.explain(error, text):
+                raise
+            kerneloptions.check(self._adapted(text), self.socket.options.missing)
+            self._load(clear, text, elements)
 
     def _rewrite_wrong_sets(self, elements: Elements) -> None:
         """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""

@@ -16,6 +16,7 @@ from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.firewall.nftelements import SUBSYSTEM
+from meshd.kernel.firewall.nftoptions import NftOptions
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 
@@ -30,6 +31,7 @@ class NftSocket:
 
     def __init__(self, own_events: OwnEvents) -> None:
         self._own_events = own_events
+        self.options = NftOptions(own_events)
         self._netlink: netlink.Netlink | None = None
         # The value that we expect the kernel's nftables transaction counter to have. Any other value means
         # that another program made a change.
@@ -42,9 +44,12 @@ class NftSocket:
             self._netlink.close()
 
     def epoch(self) -> int:
-        """Return a number that stays the same until another program may have changed the ruleset."""
+        """Return a number that stays the same until another program may have changed the ruleset.
+
+        It also changes when the kernel gains an option, so that tables without that option are replaced.
+        """
         generation = self.generation()
-        if generation is None or generation != self._expected:
+        if self.options.refresh() or generation is None or generation != self._expected:
             self._expected = generation
             self._epoch += 1
         return self._epoch

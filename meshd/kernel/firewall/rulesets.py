@@ -16,6 +16,7 @@ class RulesetTables:
     """Writes and repairs one feature's nftables tables. Methods block; use one thread at a time."""
 
     def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
+        self._ruleset, self._chains = ruleset, ruleset.chains
         self._sets = ruleset.sets
         self._firewall = core.sibling(ruleset.name, ruleset.sets)
         self._firewall.initial_elements = ruleset.initial_elements
@@ -51,6 +52,9 @@ class RulesetTables:
 
         Raises KernelError. The next call of ``change`` or ``repair`` then retries the write.
         """
+        if (chains := self._ruleset.chains) is not self._chains:
+            self._chains, self._text = chains, self._ruleset.text(self._firewall.table)
+            self._must_compare = True
         existed = self._is_needed()
         puts = {element: data for element, data in changes.items() if data is not None}
         deletes = dict.fromkeys(changes.keys() - puts.keys(), b"")
@@ -96,6 +100,8 @@ class RulesetTables:
         refused = f"; {error.what}" if error else ""
         if not self._wanted:
             return [], [Finding(*self._display_name, WHY_STALE + refused)] if text else []
+        if self._ruleset.given_up:
+            return [], []  # an alarm names the missing kernel option
         if text != self._text:
             why = "differs from the desired ruleset" if text else WHY_ABSENT
             return [Finding(*self._display_name, why + refused)], []

@@ -13,6 +13,7 @@ from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.plan.barrier import INSTRUCTION, PASS, Hook, Slot
 from meshd.plan.claims import BARRIER_PREFERENCE
+from meshd.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
 
 RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
 RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
@@ -24,6 +25,7 @@ CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
 _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
 _GONE = (errno.ENOENT, errno.ENODEV)
+_UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
 
 
 def deleted_from(kind: int, message: bytes) -> int:
@@ -64,11 +66,16 @@ def put(link: Netlink, filters: Mapping[Slot, bytes], index: Mapping[str, int]) 
     devices = [*{slot.device for slot in filters}]
     # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
     errors = dict(zip(devices, link.transact([clsact(index[name]) for name in devices]), strict=True))
-    outcome = {slot: errors[slot.device] for slot in filters}
+    outcome = {slot: explained(errors[slot.device], CLSACT) for slot in filters}
     ready = [slot for slot, error in outcome.items() if error is None]
     answers = link.transact([addition(slot, index[slot.device], filters[slot]) for slot in ready])
-    outcome.update(zip(ready, answers, strict=True))
+    outcome.update(zip(ready, (explained(each, CLS_BPF) for each in answers), strict=True))
     return {slot: error for slot, error in outcome.items() if error is not None}
+
+
+def explained(error: KernelError | None, option: Option) -> KernelError | None:
+    """Name the missing option if the kernel does not know the kind of a new qdisc, filter or action."""
+    return MissingOptionError([option]) if error and error.errno in _UNKNOWN_KIND else error
 
 
 def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[Slot, KernelError]:

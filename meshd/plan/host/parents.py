@@ -8,9 +8,10 @@ from meshd import shell
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
 from meshd.plan.host.bridges import Nic
+from meshd.plan.kerneloptions import OPTIONS
 from meshd.state.networks.lan import is_routed, mode_of
 
-MODULES = {"macvlan": "CONFIG_MACVLAN", "ipvlan": "CONFIG_IPVLAN", "vlan": "CONFIG_VLAN_8021Q"}
+MODULES = {option.link_kind: f"CONFIG_{option.name}" for option in OPTIONS if option.link_kind}
 FEATURES = {"macvlan": "macvlan", "ipvlan": "ipvlan", "vlan": "802.1Q VLAN devices"}
 """For each device kind, the kernel option that provides it (MODULES) and its display name (FEATURES)."""
 

@@ -1,9 +1,9 @@
 """The nftables tables that a host has while it has published ports or services. No I/O.
 
 ``timeouts``: conntrack forgets a half-closed TCP connection after 60 idle seconds, and its NAT with it, so a
-late answer would be lost. Connections into the listed devices get a timeout policy of their own, which leaves
-the host's settings alone. The chain has the type nat only because such a chain sees just the first packet.
-The table is separate because some kernels lack timeout policies.
+late answer would be lost. Connections into the listed devices get a timeout policy of their own. A policy
+replaces all of the host's TCP timeouts, so it repeats those that the operator has changed. The chain has the
+type nat only because such a chain sees just the first packet.
 
 ``uplinks``: a reply to a client on a second uplink gets the host's address before it is routed, so that it
 follows the operator's routing rules, also if it comes from a backend on another host.
@@ -15,7 +15,7 @@ uplink. So these requests have the host's address again while they pass firewall
 Replies get the container's address back before a check in the forward hook.
 """
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 
 from meshd.model import NetworkId
 from meshd.plan import names
@@ -24,11 +24,12 @@ from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 
 HALF_CLOSED_S = 6 * 3600
+_STATE_NAMES = {"max_retrans": "retrans", "unacknowledged": "unack"}  # where nft's differ from the sysctls'
 
 _POLICY = """\
 	ct timeout m_half_closed{version} {{
 		protocol tcp; l3proto {family};
-		policy = {{ close_wait: {seconds} }}
+		policy = {{ {timeouts} }}
 	}}
 """
 
@@ -77,19 +78,32 @@ _REPLIES = f"""\
 """
 
 
+def _timeout_chains(changed: Mapping[str, int]) -> dict[str, str]:
+    seconds = {**changed, "close_wait": max(changed.get("close_wait", 0), HALF_CLOSED_S)}
+    # To nft, a timeout of 0 means the default.
+    timeouts = ", ".join(
+        f"{_STATE_NAMES.get(state, state)}: {max(each, 1)}" for state, each in seconds.items()
+    )
+    policies = "".join(
+        _POLICY.format(version=version, family=family, timeouts=timeouts)
+        for version, family in ((4, "ip"), (6, "ip6"))
+    )
+    return {"inet": policies + _TIMEOUTS}
+
+
 class Tables:
     """The tables ``inet meshd_timeouts``, ``inet meshd_uplinks`` and ``ip6 meshd_uplinks``."""
 
     def __init__(self) -> None:
-        policies = "".join(
-            _POLICY.format(version=version, family=family, seconds=HALF_CLOSED_S)
-            for version, family in ((4, "ip"), (6, "ip6"))
-        )
         named = SetSpec("inet", ("ifname",))
-        self._timeouts = Ruleset("timeouts", {"devices": named}, {"inet": policies + _TIMEOUTS})
+        self._timeouts = Ruleset("timeouts", {"devices": named}, _timeout_chains({}))
         sets = {"bridges": named, "devices": SetSpec("ip6", ("fib saddr oifname",))}
         self._uplinks = Ruleset("uplinks", sets, {"inet": _REPLIES, "ip6": _UPLINKS})
         self.rulesets = (self._timeouts, self._uplinks)
+
+    def follow_host(self, changed: Mapping[str, int]) -> None:
+        """Copy the host's TCP timeouts that differ from the kernel's defaults into the timeout policy."""
+        self._timeouts.replace_chains(_timeout_chains(changed))
 
     def put(self, owner: Hashable, network: NetworkId | None, *, published: bool = False) -> None:
         """Set the network of a service, or of an endpoint with published ports. None removes the owner."""

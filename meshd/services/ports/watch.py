@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 
 from meshd.alarms import Alarm
-from meshd.kernel.host import uplinks
+from meshd.kernel.host import sysctls, uplinks
 from meshd.model import Endpoint, EndpointId, Service, text_ip
 from meshd.plan import names, portranges, publish
 from meshd.plan.elements import PROTOCOL_NAMES
@@ -29,6 +29,7 @@ class PortWatch:
         self._cluster = cluster
         self._services = services
         self.tables = Tables()
+        self._follow_timeouts()
         self.host_access = HostAccess(cluster)
         self.rulesets = (*self.tables.rulesets, self.host_access.ruleset)
         self._publishing: dict[EndpointId, Endpoint] = {}  # this host's endpoints with published ports
@@ -54,12 +55,16 @@ class PortWatch:
         else:
             self.tables.put(id_, service.network, published=bool(service.published))
 
+    def _follow_timeouts(self) -> None:
+        self.tables.follow_host(sysctls.changed(sysctls.TCP_TIMEOUT, sysctls.TCP_TIMEOUTS_S))
+
     async def check(self) -> None:
-        """Update the alarms. Raises KernelError.
+        """Follow the host's conntrack timeouts, and update the alarms. Raises KernelError.
 
         A firewall must block a port at two checks in a row, because meshd may be about to restore its accept
         rules after a reload.
         """
+        self._follow_timeouts()
         await self.host_access.check()
         cluster, wanted = self._cluster, list(itertools.islice(self._flows(), FLOWS_MAX))
         found = await cluster.reconciler.in_kernel_thread(self._examine, wanted) if wanted else []
