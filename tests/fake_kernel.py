@@ -106,6 +106,33 @@ class FakeBarrier:
         return [], []
 
 
+class FakeRouting:
+    """Holds routing rules. It has no devices, so it is given no routes."""
+
+    def __init__(self):
+        self.held = set()
+
+    def rules(self):
+        return [*self.held]
+
+    def tables_in_use(self):
+        return set()
+
+    def devices(self, names):
+        return {}
+
+    def routes(self, tables, devices):
+        return []
+
+    def add(self, entries, devices):
+        self.held.update(entries)
+        return {}
+
+    def delete(self, entries, devices):
+        self.held.difference_update(entries)
+        return {}
+
+
 class FakeKernel:
     """``state`` is the namespace; ``log`` what was applied, call by call; ``refuse`` maps ops to errors."""
 
@@ -119,7 +146,10 @@ class FakeKernel:
         self.devices = {}
         self._by_mac = ()
         self.openings, self.transit = FakeOpenings(), FakeTransit()
-        self.barrier = FakeBarrier()
+        self.barrier, self.routing = FakeBarrier(), FakeRouting()
+
+    def has_other_cluster(self):
+        return False
 
     def tables_of(self, ruleset):
         return self.tables.setdefault(ruleset.name, FakeTables())

@@ -33,8 +33,9 @@ from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
-from meshd.kernel.rows import addresses, bridgerules, returnroutes
+from meshd.kernel.rows import addresses
 from meshd.kernel.rows.prefetch import Prefetch
+from meshd.kernel.rows.routing import Routing
 from meshd.kernel.rows.tunnelroutes import TunnelRoutes
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.model import NetworkId
@@ -74,6 +75,7 @@ class Namespace:
         self.openings = Openings(self._own_events, self._firewall.socket.generation, self._table)
         self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
         self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
+        self.routing = Routing(self._netlink)  # the features' routing rules and routes
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)
         self.packets = PacketWatch(self._firewall, self._own_events, self._table)
@@ -192,17 +194,10 @@ class Namespace:
         """Return every address of this namespace, packed. Raises KernelError."""
         return addresses.local(self._netlink)
 
-    def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
-        """Add routing rules that let the host route packets from a bridge back into the same bridge.
-
-        ``bridges`` names the bridges that need such a rule, which belong to internal networks. ``ours`` names
-        bridges of this cluster that may already have a rule. Those that are not in ``bridges`` lose it.
-        """
-        bridgerules.ensure(self._netlink, bridges, ours)
-
-    def route_back(self, marks: Mapping[str, int], ours: Set[str], mask: int) -> None:
-        """Route packets with each bridge's mark into that bridge. The rest of ``ours`` lose that route."""
-        returnroutes.ensure(self._netlink, marks, ours, mask)
+    def has_other_cluster(self) -> bool:
+        """Return whether another cluster's daemon has nftables tables on this host. Raises KernelError."""
+        tables = (name for name, _ in self._firewall.socket.tables() if names.is_our_table(name))
+        return any(name.partition("_")[0] != self._table for name in tables)
 
     def second_pass(self, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
         """Give these networks the tc filters for narrow paths. The rest of ``ours`` lose them."""

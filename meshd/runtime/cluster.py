@@ -146,6 +146,8 @@ class Cluster(LiveTables):
             self.hooks.add(hooks)
             for ruleset in hooks.rulesets:
                 self.reconciler.manage(ruleset)
+            for routes in hooks.routing:
+                self.reconciler.manage_routes(routes)
         for item in self.store.everything():
             change = Change(item.key, item, None)
             self.derive(change, self.started_at)

@@ -9,6 +9,7 @@ import msgspec
 
 from meshd.model import Address, HostId, NetworkId
 from meshd.node import Received
+from meshd.plan.routing import RouteSet
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.view import View
 from meshd.runtime.query import Handler
@@ -77,12 +78,14 @@ class Hooks:
     on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
     """Functions that remove the feature's kernel objects after this host has left the cluster.
 
-    They need not remove the nftables tables in ``rulesets``.
+    They need not remove the nftables tables in ``rulesets`` or the entries of ``routing``.
     """
     jobs: Sequence[Job] = ()
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
+    routing: Sequence[RouteSet] = ()
+    """The feature's routing rules and routes, which the reconciler keeps in the kernel."""
     extend_view: Sequence[Callable[[View], View]] = ()
     """Functions that add the feature's objects to the state from which the reconciler plans."""
     networks_in_use: Sequence[Callable[[], Iterable[NetworkId]]] = ()

@@ -29,7 +29,7 @@ class KernelRepaired(NamedTuple):
 
 
 class ExtrasRepaired(NamedTuple):
-    """The reconciler has repaired the WireGuard tunnel, a ruleset or meshd's rules in another firewall."""
+    """The reconciler has repaired the tunnel, a ruleset, a route set or meshd's rules in another firewall."""
 
     objects: Sequence[Named]
 

@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import portranges
 from meshd.plan.elements import Elements
+from meshd.plan.routing import RouteSet
 from meshd.plan.served import Claim, Served
-from meshd.services import elements, flows, pools, resets, rules
+from meshd.services import elements, flows, internalroutes, pools, resets, rules
 from meshd.services.publishing import Publishing
 from meshd.services.returnpath import ReturnPaths
 from meshd.services.table import Backend, ServiceId, ServiceTable
@@ -38,6 +39,8 @@ class Balancer:
         self.published = rules.published()
         self.return_paths = ReturnPaths(self.published)
         self.rulesets = (self.rules, self.published)
+        self._internal_routes = RouteSet(internalroutes.owns)
+        self.route_sets = (self._internal_routes, self.return_paths.routes)
         self.publishing = Publishing(me, self.rules, served)
         self.stale_flows = flows.StaleFlows()
         self.ending = resets.PendingResets()
@@ -65,6 +68,7 @@ class Balancer:
         backends = self._backends(id_)
         if service is None:
             self.rules.put(id_, {})
+            self._internal_routes.put(id_, ())
             self._note_udp((id_, False), {})
             self._verdicts.pop(id_, None)
         else:
@@ -132,6 +136,7 @@ class Balancer:
 
     def _balance(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
         network = self._networks[service.network]
+        self._internal_routes.put(id_, internalroutes.rules(service.network) if network.internal else ())
         found = elements.of_service(self.rules, service, network, backends)
         self.rules.put(id_, found | pools.of_service(self.rules, service, backends))
         for backend in backends:

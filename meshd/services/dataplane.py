@@ -1,4 +1,4 @@
-"""Programs services into the kernel: set elements, routing rules, published ports and conntrack cleanup."""
+"""Programs services into the kernel: set elements, published ports and conntrack cleanup."""
 
 import itertools
 import math
@@ -9,7 +9,6 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
-from meshd.plan import names
 from meshd.plan.changes.stale_flows import FlowChanges
 from meshd.plan.served import Claim, Served
 from meshd.runtime.cluster import Cluster
@@ -42,11 +41,6 @@ class DataPlane:
         self._ports_due = False
         self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
         self._shared_since: dict[Claim, float] = {}  # the claims that are passing to another service
-        # The bridges of internal networks for which routing rules are installed.
-        self._bridges_with_rules: set[str] = set()
-        self._rules_due = True  # whether to write the routing rules for internal networks' services again
-        # The marks that have routes back to forwarded clients, or None if the kernel has to be read again.
-        self._routed_back: dict[str, int] | None = None
         table.listeners.append(self._mark_dirty)
 
     def _mark_dirty(self, id_: ServiceId) -> None:
@@ -120,43 +114,18 @@ class DataPlane:
             log.warning(warning)
 
     async def recheck(self) -> None:
-        """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
+        """Look for new conflicts over published ports. Raises KernelError."""
         self.follow_hosts()
         self._ports_due |= bool(self.balancer.publishing.closed)
-        self._rules_due |= bool(self._bridges_with_rules)
-        if self._routed_back:
-            self._routed_back = None
         await self._clean_up()
 
     async def _clean_up(self) -> None:
         async with self._tidying:
-            await self._route_internal_networks()
-            await self._route_back()
             if self._ports_due:
                 self._ports_due = False
                 await self._check_ports()
             await self._delete_stale_flows()
             self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
-
-    async def _route_internal_networks(self) -> None:
-        cluster = self._cluster
-        internal = {id_ for id_, network in cluster.networks.items() if network.internal}
-        wanted = {names.bridge(id_) for id_ in internal & self._served.networks.keys()}
-        ours = {*map(names.bridge, internal), *self._bridges_with_rules}
-        if ours and (wanted != self._bridges_with_rules or self._rules_due):
-            await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
-            self._bridges_with_rules, self._rules_due = wanted, False
-
-    async def _route_back(self) -> None:
-        cluster, marks = self._cluster, self.balancer.return_paths.marks
-        if marks != self._routed_back:
-            if marks:
-                await cluster.reconciler.settled()  # the routes need the bridges
-            ours = {*map(names.bridge, cluster.networks), *(self._routed_back or ())}
-            await cluster.reconciler.in_kernel_thread(
-                cluster.kernel.route_back, marks, ours, names.RETURN_MASK
-            )
-            self._routed_back = marks
 
     async def _check_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and report the others."""

@@ -152,6 +152,7 @@ class ServicesFeature(Feature):
                 Job(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
             ],
             rulesets=plane.balancer.rulesets,
+            routing=plane.balancer.route_sets,
             extend_view=[
                 lambda view: replace(view, services=self.served.services, served=self.served.networks)
             ],
@@ -198,7 +199,7 @@ class ServicesFeature(Feature):
             },
             tasks=[checker.run, monitor.run],
             jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
-            on_leave=[ports.host_access.withdraw],
+            routing=[ports.host_access.routes],
             rulesets=ports.rulesets,
             queries=[
                 drain.DRAIN.answered_by(

@@ -83,12 +83,6 @@ class FakeKernel:
         self.looked.append((port, bridge))
         return len(self.looked) > self.slow
 
-    def route_within(self, bridges, ours):
-        pass
-
-    def route_back(self, marks, ours, mask):
-        pass
-
     def forget_connections(self, changed):
         pass
 
@@ -220,6 +214,9 @@ class FakeReconciler:
             yield
         finally:
             self.being_made.discard(link)
+
+    def manage_routes(self, routes):
+        pass
 
     def manage(self, ruleset):
         pass

@@ -86,9 +86,6 @@ class Machine(FakeKernel):
     def far_end(self, device):
         return None
 
-    def route_back(self, marks, ours, mask):
-        pass
-
     def local_addresses(self):
         return set()
 

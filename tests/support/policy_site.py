@@ -18,7 +18,7 @@ class PolicySite(Site):
         super().__init__()
         for host in self.world.hosts:
             host.kernel.lan = FakeLan(host)
-            host.kernel.route_within = host.kernel.forget_udp_flows = lambda *_: None
+            host.kernel.forget_udp_flows = lambda *_: None
             for id_, member in [*host.members.items()]:
                 host.knows(id_, Rank.ALIVE, replace(member.facts, features=SUPPORTED))
 

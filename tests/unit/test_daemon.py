@@ -110,7 +110,6 @@ class Process:
         kernel.forwarding = lambda: FORWARDING
         kernel.tunnel_routes = SimpleNamespace(ensure=lambda *_: None, limit=lambda *_: None)
         kernel.second_pass = lambda *_: None
-        kernel.route_back = lambda *_: None
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
         steps.skip("read ahead", kernel, "read_ahead")

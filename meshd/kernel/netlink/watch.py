@@ -5,6 +5,7 @@ The stream omits:
 * FDB entries, neighbour entries and routes, unless they are on one of our devices (judging by its name) or on
   a port of one of our bridges,
 * routes without our protocol number,
+* IPv4 routing rules that come after ours,
 * neighbours that the kernel learns, and the FDB entry for a device's own MAC,
 * changes to other programs' NAT tables and sets,
 * changes to device properties that meshd does not manage, except the carrier of an endpoint's veth.
@@ -31,6 +32,7 @@ from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, hostroutes, rows, rules
 from meshd.plan import names
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.plan.claims import RULE_PRIORITY
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
@@ -42,11 +44,11 @@ EVENTS_PER_READ = 256  # events read before yielding to the event loop; each tak
 What = Literal["link", "carrier", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
-RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
+RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 8, 11, 19
 RTNLGRP_TC, NFNLGRP_NFTABLES = 4, 7
 _GROUPS = (
     RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE,
-    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE, RTNLGRP_TC,
+    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE, RTNLGRP_TC,
 )  # fmt: skip
 # The number of the attribute that names the table, which is the same in all nftables events:
 # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
@@ -209,8 +211,10 @@ class Watch:
             name = self._name(index)
             mine = mine or (gone and self._own_events.is_deleting(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
-        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):  # a new routing rule may bypass WireGuard
-            return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine)
+        if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):
+            family, priority = rules.parse_event(chunk, start, end)
+            matters = priority <= RULE_PRIORITY or family == socket.AF_INET6  # that may bypass WireGuard
+            return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine) if matters else None
         if kind in (tcfilters.RTM_DELQDISC, tcfilters.RTM_DELTFILTER):  # the policy barrier may be damaged
             index = tcfilters.deleted_from(kind, chunk[start + frames.HEADER_BYTES : end])
             return (

@@ -28,6 +28,12 @@ def request(kind: int, family: int, priority: int, table: int, match: bytes, **f
     )
 
 
+def parse_event(chunk: bytes, start: int, end: int) -> tuple[int, int]:
+    """Return the address family and the priority of the rule in an event."""
+    at = start + frames.HEADER_BYTES
+    return chunk[at], frames.number(frames.attributes(chunk, at + RTMSG.size, end).get(FRA_PRIORITY))
+
+
 def read(link: netlink.Netlink, family: int = 0) -> Iterator[frames.Parsed]:
     """Read the routing rules of one address family, or of all families. Raises KernelError."""
     return frames.parse(link.dump(frames.request(RTM_GETRULE, 0, header(family))), RTM_NEWRULE, RTMSG)

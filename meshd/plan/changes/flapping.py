@@ -48,7 +48,7 @@ class FlapDetector:
         self._count(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
 
     def note_rules(self, objects: Collection[Named], now: float) -> None:
-        """Count repairs of firewall rules that are not made by ops. meshd never backs off from those."""
+        """Count repairs of firewall rules and route sets, which have no ops. meshd never backs off there."""
         self._count(objects, objects, now)
 
     def _count(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:

@@ -19,6 +19,7 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import Op
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.elements import Element, Elements, Usage
+from meshd.plan.routing import RouteSet
 from meshd.plan.rulesets import Expiring, Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
@@ -29,6 +30,7 @@ from meshd.runtime.reconcile.listener import EventListener
 from meshd.runtime.reconcile.pending import PendingAttach, PendingChanges
 from meshd.runtime.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallSchedule
 from meshd.runtime.reconcile.writer import Desired, Findings, KernelWriter
+from meshd.runtime.routing import RouteSets
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.singleflight import SingleFlight
 from meshd.runtime.tunnels import Tunnels
@@ -79,6 +81,7 @@ class Reconciler:
         self._writer = KernelWriter(namespace, self._rulesets, self._forwarding, tunnels, used)
         self._wakeup = trio.Event()
         self._changes = PendingChanges(self._wake)
+        self._route_sets = RouteSets(self._changes.add)
         self._comparisons = ComparisonSchedule(self._wake)
         self._firewall_checks = FirewallSchedule(self._wake)
         self._listener = EventListener(view, self._comparisons, self._firewall_checks, report, self._wake)
@@ -89,10 +92,14 @@ class Reconciler:
         self.trouble: KernelError | None = None
         self._has_bypass = False
 
-    # --- the features' rulesets -----------------------------------------------------------------------------
+    # --- the features' rulesets and route sets --------------------------------------------------------------
     def manage(self, ruleset: Ruleset) -> None:
         """Keep a feature's nftables tables in the kernel. Call this before ``start``."""
         self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._changes.add)
+
+    def manage_routes(self, routes: RouteSet) -> None:
+        """Keep a feature's routing rules and routes in the kernel. Call this before ``start``."""
+        self._route_sets.add(routes)
 
     async def remove_ruleset(self, ruleset: Ruleset) -> None:
         """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
@@ -147,10 +154,11 @@ class Reconciler:
             self._changes.close()
 
     async def remove_rulesets(self) -> None:
-        """Undo the remaining firewall changes after this host has left the cluster. Raises KernelError."""
+        """Undo the remaining firewall and routing changes after leaving the cluster. Raises KernelError."""
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
         await self.in_kernel_thread(self._forwarding.remove)
+        await self.in_kernel_thread(self._writer.routes.remove, self._route_sets.release())
 
     async def remove_barrier(self, *rulesets: Ruleset) -> None:
         """Delete the policy barrier and these rulesets' tables, just before exiting. Raises KernelError."""
@@ -331,6 +339,7 @@ class Reconciler:
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._forwarding.add_findings, found)
             await self.in_kernel_thread(self._writer.add_barrier_findings, found)
+            await self.in_kernel_thread(self._writer.routes.add_findings, found)
             if scheduled == self._changes.scheduled:
                 return found
             if before is not None:
@@ -384,11 +393,15 @@ class Reconciler:
         else:
             view = view.narrow(set().union(*batch.endpoints.values()))
         peers = {each.attachment.host_if: each.spec for each in self._attaches.values()}
-        desired = Desired(view, self._tunnel(), self._rulesets.take_changes(), deletions)
+        desired = self._desired(view, deletions=deletions)
         await self.in_kernel_thread(self._writer.apply, batch, desired, peers)
         self._retry_failures()
         self._changes.done(batch)
         self._report_forwarding()
+
+    def _desired(self, view: View, *, deletions: bool) -> Desired:
+        elements = self._rulesets.take_changes()  # first, because deferred work may put routes too
+        return Desired(view, self._tunnel(), elements, self._route_sets.take_changes(), deletions)
 
     async def _repair_entries(self, entries: Mapping[RowKey, EntryEvent]) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
@@ -422,10 +435,10 @@ class Reconciler:
         first = not self._comparisons.has_run
         self._comparisons.begin(now)
         self._listener.comparison_began()
-        view, protected, tunnel = self._view_with_attaches().frozen(), set(self._protected), self._tunnel()
+        view, protected = self._view_with_attaches().frozen(), set(self._protected)
         if deletions:
             self._rulesets.offer_inherited()
-        desired = Desired(view, tunnel, self._rulesets.take_changes(), deletions)
+        desired = self._desired(view, deletions=deletions)
         result = await self.in_kernel_thread(
             self._writer.compare, desired, self._rulesets.active(), protected, now
         )
@@ -447,7 +460,7 @@ class Reconciler:
     def _retry_failures(self) -> None:
         status, passage = self._writer.status, self._forwarding
         refused = status.failed or status.refused_filters or self._rulesets.failed() or passage.blocked
-        failed = bool(refused) or passage.failed or self.tunnels.trouble is not None
+        failed = bool(refused) or status.routes_failed or passage.failed or self.tunnels.trouble is not None
         self._comparisons.retry(trio.current_time(), failed=failed)
 
     def _report_forwarding(self) -> None:

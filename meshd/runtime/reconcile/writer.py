@@ -3,7 +3,7 @@
 plan/changes/kernelcache.py computes the kernel operations (ops), and kernel/namespace.py applies them.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +15,8 @@ from meshd.model import EndpointId, NetworkId
 from meshd.plan.barrier import Slot
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import DelLink, Op, PutLink, expand_bulk
+from meshd.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, expand_bulk
+from meshd.plan.changes.routing import Wanted
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
 from meshd.plan.firewall import render
@@ -26,6 +27,7 @@ from meshd.plan.view import View
 from meshd.runtime.forwarding import ForwardingManager
 from meshd.runtime.reconcile.bypass import Bypass, Written
 from meshd.runtime.reconcile.pending import Batch
+from meshd.runtime.routing import RouteKeeper
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.tunnels import Tunnels
 
@@ -43,6 +45,7 @@ class KernelStatus(NamedTuple):
     counts: dict[str, int]  # how many objects are ``missing`` and ``stale``
     contested: Set[Named]  # the objects that another program keeps changing
     has_barrier: bool
+    routes_failed: bool  # whether one of the features' routing rules or routes could not be written
     deletions_withheld: bool  # whether unwanted objects are kept until this host is in sync
 
 
@@ -52,6 +55,7 @@ class Desired(NamedTuple):
     view: View
     tunnel: Tunnel | None
     elements: Sequence[tuple[Ruleset, Changes]]  # the changes to the features' nftables sets
+    routing: Wanted | None  # the features' routing rules and routes, or None if they have not changed
     deletions: bool  # whether kernel objects without a record may be deleted
 
 
@@ -86,6 +90,7 @@ class KernelWriter:
         self._cpu_time = cpu_time
         self._cache = KernelCache()
         self._barrier = namespace.barrier
+        self.routes = RouteKeeper(namespace.routing, namespace.has_other_cluster)
         self._bypass: Bypass | None = None
         self._publish()
 
@@ -103,6 +108,8 @@ class KernelWriter:
         cache, barrier = self._cache, self._barrier
         counts = cache.counts()
         counts["missing"] += self._rulesets.failed() + len(self._forwarding.blocked) + len(barrier.refused)
+        for what, count in self.routes.counts().items():
+            counts[what] += count
         self.status = KernelStatus(
             failed=dict(cache.failed),
             refused_filters=dict(barrier.refused),
@@ -111,7 +118,9 @@ class KernelWriter:
             counts=counts,
             contested=frozenset(cache.flapping.contested),
             has_barrier=barrier.in_use,
+            routes_failed=bool(self.routes.refused or self.routes.error),
             deletions_withheld=cache.deletions_withheld
+            or self.routes.deletions_withheld
             or self._rulesets.has_inherited()
             or bool(barrier.expendable(keep_pods=self._rulesets.pods_pending())),
         )
@@ -120,6 +129,7 @@ class KernelWriter:
     def apply(self, batch: Batch, desired: Desired, peers: Mapping[str, PeerSpec]) -> None:
         """Write a batch of changes without reading the kernel. ``peers`` has the veth pairs to create."""
         view, networks = desired.view, batch.networks
+        self.routes.begin(desired.routing, view.cluster)
         self._write_rulesets(desired.elements)
         if batch.everything:
             networks = networks | view.networks.keys() | view.bridges.keys() | self._cache.networks()
@@ -127,6 +137,7 @@ class KernelWriter:
         self._apply_with_tunnel(ops, desired, peers=peers)
         devices = (op.key for op in ops if isinstance(op, (PutLink, DelLink)))
         self._barrier.extend(self._cache.have.links, devices, has_rules=self._rulesets.marks_packets())
+        self.routes.finish(_changed_devices(ops), deletions=desired.deletions)
         if self._bypass is not None:
             changed = {**dict.fromkeys(networks, frozenset[EndpointId]()), **batch.endpoints}
             self._bypass.after_changes(self._written(view), changed)
@@ -168,9 +179,8 @@ class KernelWriter:
         result: Comparison,
     ) -> None:
         view, deletions, cache = desired.view, desired.deletions, self._cache
-        self._write_rulesets(
-            desired.elements
-        )  # write firewall rules first, since they may protect containers
+        self.routes.begin(desired.routing, view.cluster, check=True)
+        self._write_rulesets(desired.elements)  # before the devices, since the rules may protect containers
         result.repaired_extras += self._rulesets.repair(rulesets, deletions=deletions)
         rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
         dump = self._namespace.dump(view.cluster, rules)
@@ -184,6 +194,10 @@ class KernelWriter:
         result.repaired_extras += self._barrier.repair(
             links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
         )
+        self.routes.finish(_changed_devices(ops), deletions=deletions)
+        rerouted = self.routes.take_repaired()
+        cache.flapping.note_rules(rerouted, now)
+        result.repaired_extras += rerouted
         if self._bypass is not None:
             self._bypass.after_comparison(self._written(view))
         result.cut_off = [name for name in unrecorded if name not in links]
@@ -282,6 +296,11 @@ class KernelWriter:
         """Turn off the forwarding that the daemon turned on, unless a network or relaying needs it."""
         if not self._cache.have.firewall and not self._forwarding.relay_device:
             self._forwarding.release()
+
+
+def _changed_devices(ops: Iterable[Op]) -> Iterator[str]:
+    """Yield the devices that may have lost their routes through these ops, or can only now get routes."""
+    return (op.device for op in ops if isinstance(op, (PutLink, RenameLink, DelLink, DelAddr)))
 
 
 def _about_fdb(found: Iterable[Finding]) -> bool:

@@ -16,8 +16,6 @@ host's own address under br_netfilter. blocked.py reports those cases.
 import itertools
 from collections.abc import Iterator, Mapping, Set
 
-import trio
-
 from meshd.kernel.firewall import foreign
 from meshd.kernel.host import brnetfilter
 from meshd.model import NetworkId
@@ -25,10 +23,12 @@ from meshd.plan import barrier, clamp, names
 from meshd.plan.elements import Elements, SetSpec
 from meshd.plan.host import verdicts
 from meshd.plan.names import ACCESS_BITS, ACCESS_MARKS
+from meshd.plan.routing import RouteSet
 from meshd.plan.rulesets import Ruleset
 from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family, zones
 from meshd.services.ports.flows import Flow, TrafficKind
+from meshd.services.returnpath import routes_back
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.kubernetes import is_kubernetes
 
@@ -71,9 +71,11 @@ class HostAccess:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.ruleset = ruleset()
+        self.routes = RouteSet(
+            lambda entry: entry.table in ACCESS_MARKS, needed_by=[self.ruleset], from_records=False
+        )
         self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
         self._marks: dict[NetworkId, int] = {}
-        self._updating = trio.Lock()
 
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
@@ -81,22 +83,13 @@ class HostAccess:
             self._cluster.tasks.background(self._update)
 
     async def check(self) -> None:
-        """Follow changes to the other firewalls, and restore the routing rules. Raises KernelError."""
+        """Follow changes to the other firewalls. Raises KernelError."""
         cluster = self._cluster
         in_use = any(each.host_access and each.driver == "overlay" for each in cluster.networks.values())
         self._needed = in_use and await cluster.reconciler.in_kernel_thread(
             lambda: _uses_mark(cluster.kernel.openings.firewalls())
         )
-        if self._needed or self._marks or (in_use and not self.ruleset.active):
-            await self._update()
-        else:
-            self.ruleset.put("networks", {})
-
-    async def withdraw(self) -> None:
-        """Remove the marks and routing rules. Raises KernelError."""
-        self._needed = False
-        if self._marks:
-            await self._update()
+        await self._update()
 
     def flows(self) -> Iterator[Flow]:
         """Yield the traffic that a reverse-path rule may drop."""
@@ -124,23 +117,19 @@ class HostAccess:
         return assign_marks(self._marks, plain) if self._needed else {}
 
     async def _update(self) -> None:
-        cluster, rules = self._cluster, self.ruleset
-        async with self._updating:
-            marks = self._wanted()
-            found: Elements = {}
-            for id_, mark in marks.items():
-                bridge = names.bridge(id_)
-                found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
-                for before in _EARLIER_MARKS:
-                    found[rules.key("marks", bridge, before)] = rules.value("marks", before | mark)
-            rules.put("networks", found)
-            await cluster.reconciler.settled()  # the routes need the bridges
-            routes = {names.bridge(id_): mark for id_, mark in marks.items()}
-            ours = {*map(names.bridge, (*cluster.networks, *self._marks))}
-            await cluster.reconciler.in_kernel_thread(
-                cluster.kernel.route_back, routes, ours, names.ACCESS_MASK
-            )
-            self._marks = marks
+        rules, before, marks = self.ruleset, self._marks, self._wanted()
+        found: Elements = {}
+        for id_, mark in marks.items():
+            bridge = names.bridge(id_)
+            found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
+            for earlier in _EARLIER_MARKS:
+                found[rules.key("marks", bridge, earlier)] = rules.value("marks", earlier | mark)
+        rules.put("networks", found)
+        by_bridge = {names.bridge(id_): mark for id_, mark in marks.items()}
+        self.routes.put("networks", routes_back(by_bridge, names.ACCESS_MASK))
+        self._marks = marks
+        if marks != before:
+            await self._cluster.reconciler.settled()  # ``flows`` needs to know whether the kernel took them
 
 
 def assign_marks(marks: Mapping[NetworkId, int], networks: Set[NetworkId]) -> dict[NetworkId, int]:

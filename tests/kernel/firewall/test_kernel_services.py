@@ -36,6 +36,7 @@ from meshd.state.pathcheck import limit_of
 from tests.lab.labtools import long_except
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
+from tests.support.routing import keeper_of, write_routes
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
@@ -61,6 +62,7 @@ class Host:
         with Path("/run/netns", ns).open("rb") as there:
             assert self.call(sockets.libc.setns, there.fileno(), sockets.CLONE_NEWNET) == 0
         self.kernel = stack.enter_context(self.call(Namespace))
+        self.routes = keeper_of(self.kernel)
 
     def call(self, function, *arguments):
         return self._thread.submit(function, *arguments).result()
@@ -94,7 +96,7 @@ def program(host, me, network, endpoints, settings):
     assert list(host.call(host.kernel.apply, steps, peers)) == []
     for ruleset in balancer.rulesets:
         host.write(ruleset)
-    host.call(host.kernel.route_within, {names.bridge(NET)} if network.internal else set(), set())
+    write_routes(host.routes, *balancer.route_sets)
     for version, server in zip(("-4", "-6"), names.NAME_SERVERS, strict=True):  # the name server's own rule
         wires.ip("-n", host.ns, version, "rule", "add", "from", server, "lookup", str(NAME_TABLE))
 
@@ -217,13 +219,12 @@ def test_a_half_closed_connection_keeps_its_conntrack_entry_for_hours(lab):
 def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_client(lab):
     private, entry = lab.hosts
     add_port_tables(entry)
-    private.call(private.kernel.route_back, private.balancer.return_paths.marks, set(), names.RETURN_MASK)
     sh(private.ns, "ip route del default; ip -6 route del default; sysctl -qw net.ipv4.conf.all.rp_filter=1")
     with second_uplink(lab, entry) as far:
         for on in br_netfilter_modes(lab):
             for ip, client in zip(SECOND, CLIENT, strict=True):
                 assert [ask(far, ip, 8080, each) for each in PROTOCOLS] == [("web", client)] * 2, (on, ip)
-        private.call(private.kernel.route_back, {}, {names.bridge(NET)}, names.RETURN_MASK)
+        private.routes.remove([private.balancer.return_paths.routes])
         assert ask(far, SECOND[0], 8080, seconds=SILENCE_S) == "TimeoutError"
 
 

@@ -1,0 +1,15 @@
+"""Writes route sets into a real kernel, as the reconciler does."""
+
+from meshd.runtime.routing import RouteKeeper
+
+
+def write_routes(keeper: RouteKeeper, *sets, cluster="0" * 8, deletions=True):
+    """Run one comparison, and return the names of the repaired entries."""
+    keeper.begin({each: each.wanted() for each in sets if each.active}, cluster, check=True)
+    keeper.finish((), deletions=deletions)
+    assert keeper.error is None
+    return keeper.take_repaired()
+
+
+def keeper_of(kernel) -> RouteKeeper:
+    return RouteKeeper(kernel.routing, kernel.has_other_cluster)
