@@ -16,13 +16,13 @@ from meshd.endpoints.request import EndpointName
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import ID_BYTES, Address, Client, Endpoint, Item, Network, Port
 from meshd.networks import networks
+from meshd.plan.claims import CLIENT_PORTS
 from meshd.plan.publish import Publication
 from meshd.runtime.tables import Tables
 from meshd.state import labels
 from meshd.wire import hostkeys
 
-PORTS = range(17950, 18050)  # the UDP ports that meshd chooses from, one for each client
-CLIENTS_MAX = len(PORTS)  # per host
+CLIENTS_MAX = len(CLIENT_PORTS)  # per host
 MTU = 1280  # IPv6's minimum; with WireGuard's headers it fits nearly every mobile and home network
 UNCHANGED = "; nothing was changed"
 
@@ -152,7 +152,7 @@ def check_name(tables: Tables, network: str, name: str, endpoints: Iterable[Endp
 
 
 async def choose_port(ctx: ClientContext, asked: int | None) -> int:
-    """Return ``asked``, or the first free port of PORTS. Raises Conflict if it is in use."""
+    """Return ``asked``, or the first free port of CLIENT_PORTS. Raises Conflict if it is in use."""
     cluster = ctx.cluster
     if len(ctx.table) >= CLIENTS_MAX:
         what = f"this host already has {CLIENTS_MAX} clients, which is the limit"
@@ -161,11 +161,11 @@ async def choose_port(ctx: ClientContext, asked: int | None) -> int:
     taken = {each.port for each in listeners if each.protocol == socket.IPPROTO_UDP}
     taken |= {client.port for client in ctx.table.values()}
     taken |= {cluster.settings.vxlan.port, cluster.settings.wireguard.port}  # bound only while in use
-    for port in [asked] if asked else PORTS:
+    for port in [asked] if asked else CLIENT_PORTS:
         wanted = Publication(0, None, port, port, 1, socket.IPPROTO_UDP)
         if port not in taken and not [*cluster.published.clashing(wanted), *ctx.served.clashing(wanted)]:
             return port
-    ports = f"port {asked}" if asked else f"every port from {PORTS[0]} to {PORTS[-1]}"
+    ports = f"port {asked}" if asked else f"every port from {CLIENT_PORTS[0]} to {CLIENT_PORTS[-1]}"
     raise Conflict(f"UDP {ports} of this host is in use{UNCHANGED}", "choose another with --port")
 
 

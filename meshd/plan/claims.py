@@ -23,6 +23,9 @@ A detach does not enter the container, so the interface's routing rules stay. Th
 kernel has emptied their table. The next interface with the same name reuses the table.
 """
 
+RETURN_TABLES = range(0x0800_1000, 0x0800_4000)  # one per network with forwarded clients
+ACCESS_TABLES = range(0x8000_1000, 0x8000_4000)  # one per --host-access network
+
 # Priorities of routing rules
 
 RULE_PRIORITY = 53
@@ -60,7 +63,7 @@ REFUSAL_ZONE = 7954  # of denied packets that the host answers with an error
 ENTRY_ZONES = range(0x1000, 0x4000)
 """The conntrack zones for connections that other hosts forward here, one zone per host.
 
-A zone's number is also used as a firewall mark, so the range avoids the mark bits of kube-proxy.
+No host gets DNS_ZONE or REFUSAL_ZONE. A zone's number is also the packet priority of its replies.
 """
 
 UPLINK_LABEL = 126
@@ -70,6 +73,7 @@ A conntrack mark would interfere with operators' routing rules, which use the wh
 """
 
 FEED_LABEL = 125  # labels connections to the feeds, while they are turned on (feeds/guard.py)
+CLIENT_LABEL = 124  # labels connections into a network that the host has not opened itself
 
 # NFLOG groups. A cluster's VXLAN port is also the number of its group for oversized packets.
 
@@ -108,6 +112,15 @@ PATH_PROBE = "0:3f"
 
 UNREACHABLE_PRIORITY = 0x53_0001  # a datagram that meshd's rule rejects, so that the kernel sends an error
 FIRST_QUERY_LABEL = 0x5300_0000  # XOR a veth's ifindex: the DNS queries from that port of Docker's bridge
+
+# TTLs that label a packet which has a host's own source address. Unlike a mark, they reach other hosts.
+
+OWN_CALL_TTL = 58  # a pod's call to itself through a Kubernetes Service
+MASQUERADED_TTLS = range(59, 61)  # a masqueraded client; the backend's host may route its packets once more
+
+# Ports. Those with a setting are in config.py, and the name server's in names.py.
+
+CLIENT_PORTS = range(17950, 18050)  # UDP, one for each WireGuard client
 
 # Device groups
 
