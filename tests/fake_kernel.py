@@ -86,6 +86,7 @@ class FakeTransit:
 
 class FakeBarrier:
     in_use = False
+    missing = 0
 
     def __init__(self):
         self.inherited, self.refused = set(), {}

@@ -9,7 +9,7 @@ from meshd.acceleration.feature import Accelerator
 from meshd.acceleration.status import AccelerationShape
 from meshd.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.hosts.checksums import Offload
-from meshd.hosts.health import health
+from meshd.hosts.health import health, is_repairable
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.kubernetes.health import NetworkPolicyShape
@@ -41,12 +41,13 @@ class ClusterShape(msgspec.Struct, frozen=True):
     left: int
 
 
-class KernelShape(msgspec.Struct, frozen=True):
+class KernelShape(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of kernel objects that differ from the desired state."""
 
     in_sync: bool
     missing: int
     stale: int
+    repairable: bool = True  # present only if false: this kernel does not support a missing object
 
 
 class KeysShape(msgspec.Struct, frozen=True):
@@ -125,7 +126,7 @@ def status(
         digest=cluster.store.digest.hex(),
         networks=networks.count(cluster),
         endpoints=len(cluster.endpoints),
-        kernel=KernelShape(not missing and not stale, missing, stale),
+        kernel=KernelShape(not missing and not stale, missing, stale, is_repairable(cluster.reconciler)),
         keys=KeysShape(f"{cluster.node.sealer.keyring.primary.id:04x}"),
         health=health(cluster, mtu_watch),
         join_refusal=join_refusal(cluster),

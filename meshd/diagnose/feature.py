@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.diagnose import doctor, evidence, relay, sites
+from meshd.diagnose import doctor, evidence, hostsettings, relay, sites
 from meshd.diagnose.routes import ROUTES
 from meshd.diagnose.targets import Context
 from meshd.feature import Feature
@@ -22,10 +22,11 @@ class DiagnoseFeature(Feature):
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
 
     def hooks(self) -> Iterator[Hooks]:
-        """Answer other hosts' queries."""
+        """Answer other hosts' queries, and check the host's sysctls."""
         cluster = self.cluster
         relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
         yield Hooks(
+            checks=[partial(hostsettings.findings, cluster)],
             queries=[
                 *doctor.handlers(self.examiner),
                 *evidence.handlers(cluster),

@@ -1,5 +1,6 @@
 """Collects this host's warnings, for `status` and for the service manager."""
 
+import errno
 from collections.abc import Mapping
 
 import trio
@@ -13,10 +14,12 @@ from meshd.networks import encryption
 from meshd.plan import desired
 from meshd.plan.changes.kinds import Named
 from meshd.plan.host.forwarding import advice
+from meshd.plan.kerneloptions import MissingOptionError
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.notify import notify
+from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
@@ -38,7 +41,21 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     if trouble := cluster.gossip.trouble():
         found.append(_send_error_alarm(cluster, cluster.gossip, trouble))
     found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
+    for error in _refusals(cluster.reconciler):
+        # A feature's own alarm may quote the error already.
+        if isinstance(error, MissingOptionError) and not any(error.what in each.summary for each in found):
+            found.append(error.alarm)
     return found
+
+
+def _refusals(reconciler: Reconciler) -> list[KernelError | None]:
+    return [*reconciler.failures().values(), *(ruleset.error for ruleset in reconciler.rulesets())]
+
+
+def is_repairable(reconciler: Reconciler) -> bool:
+    """Return False if the kernel does not support one of the objects that count as missing."""
+    errors = [*reconciler.failures().values(), *(r.error for r in reconciler.rulesets() if not r.given_up)]
+    return not any(error and error.errno == errno.EOPNOTSUPP for error in errors)
 
 
 def _send_error_alarm(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:

@@ -25,6 +25,7 @@ from meshd.kernel.firewall import nflog
 from meshd.model import HostId, NetworkId
 from meshd.node import PathChanged, TopologyChanged
 from meshd.plan import clamp, names, tunnel
+from meshd.plan.kerneloptions import MISSING, MissingOptionError
 from meshd.plan.objects import Route
 from meshd.plan.served import Served
 from meshd.runtime import wakeups
@@ -102,6 +103,9 @@ class NarrowPaths:
                     await self._inherit()
                     inherited = True
                 await self.look()
+                self._cluster.alarms.clear(MISSING)
+            except MissingOptionError as error:
+                self._cluster.alarms.report(error.alarm)
             except KernelError as error:
                 log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
             awaited = self._learned.keys() - self._mtus.keys()

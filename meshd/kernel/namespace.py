@@ -26,7 +26,7 @@ from meshd.kernel.firewall.nft import Firewall, ForeignPort
 from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
-from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
+from meshd.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
 from meshd.kernel.host.lanaddresses import LanAddresses
 from meshd.kernel.host.transit import Transit
 from meshd.kernel.host.underlay import HostRoute, Underlay
@@ -245,8 +245,11 @@ class Namespace:
         return underlay.read_routes(self._netlink, cluster_mark)
 
     def lacking(self) -> dict[str, str]:
-        """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
-        return supported.missing_kinds(self._netlink)
+        """Map each device kind or option that this kernel lacks to its feature. Raises KernelError."""
+        options = [*self._firewall.socket.options.all_missing(), *buildconfig.missing()]
+        return supported.missing_kinds(self._netlink) | {
+            f"CONFIG_{each.name}": each.needed_for for each in options
+        }
 
     def ruleset(self) -> str:
         """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""

@@ -9,6 +9,7 @@ from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
 from meshd.model import text_id
 from meshd.plan import names
+from meshd.plan.kerneloptions import MissingOptionError
 from meshd.policy.chains import OUTCOMES, OVERFLOW
 from meshd.policy.records import Policies
 from meshd.policy.tables import DIRECTIONS, PolicyTables
@@ -78,7 +79,10 @@ class Enforcer:
 
     def _update_alarms(self) -> None:
         cluster, error, refused, lost, full = self._cluster, self.tables.error, None, None, None
-        if error is not None:
+        if isinstance(error, MissingOptionError):
+            fate = "are not protected" if cluster.reconciler.refused_filters() else "are cut off"
+            refused = REFUSED(f"isolated endpoints on this host {fate}: {error.what}", error.hint)
+        elif error is not None:
             refused = REFUSED(
                 f"network policy is not up to date on this host: {error.what}",
                 "isolated endpoints cannot be attached until that is fixed; to see the difference",

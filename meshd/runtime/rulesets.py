@@ -9,6 +9,7 @@ from meshd.model import Attachment, Endpoint, EndpointId
 from meshd.plan import barrier
 from meshd.plan.changes.kinds import Named
 from meshd.plan.elements import Element
+from meshd.plan.kerneloptions import MissingOptionError
 from meshd.plan.objects import Finding
 from meshd.plan.rulesets import Changes, Ruleset
 
@@ -47,12 +48,17 @@ class Rulesets:
             yield from ((ruleset.name, each) for some in (tables.wanted, tables.inherited) for each in some)
 
     def failed(self) -> int:
-        """Return how many rulesets could not be written."""
-        return sum(ruleset.error is not None for ruleset in self._tables)
+        """Return how many rulesets could not be written, without those that the host does without."""
+        return sum(ruleset.error is not None and not ruleset.given_up for ruleset in self._tables)
 
     def marks_packets(self) -> bool:
-        """Return whether the rules on which the policy barrier depends were written without an error."""
-        return all(each.error is None for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
+        """Return whether the rules on which the policy barrier depends were written without an error.
+
+        Rules for which the kernel lacks an option count as written. They never will be, so the barrier must
+        cut their endpoints off.
+        """
+        errors = (each.error for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
+        return all(error is None or isinstance(error, MissingOptionError) for error in errors)
 
     def pods_pending(self) -> bool:
         """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""

@@ -10,6 +10,7 @@ from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
 from meshd.plan.changes.stale_flows import FlowChanges
+from meshd.plan.kerneloptions import MissingOptionError
 from meshd.plan.served import Claim, Served
 from meshd.runtime.cluster import Cluster
 from meshd.services import flows, hostports, resets
@@ -105,7 +106,8 @@ class DataPlane:
         else:
             await self._cluster.reconciler.settled()
             errors = [each.error for each in self.balancer.rulesets if each.error is not None]
-        return [f"this host's kernel refused a change, which is retried: {error.what}" for error in errors]
+        retried = "this host's kernel refused a change, which is retried: "
+        return [each.what if isinstance(each, MissingOptionError) else retried + each.what for each in errors]
 
     async def withdraw(self) -> None:
         """Remove all services from this host's kernel, including the devices created for published ports."""

@@ -7,7 +7,7 @@ python -m tests.reference --write    # rewrites them
 import sys
 from pathlib import Path
 
-from tests.reference import api, commands, events, metrics, settings
+from tests.reference import api, commands, events, kerneloptions, metrics, settings
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
@@ -15,6 +15,7 @@ PAGES = {
     "openapi.json": api.description,
     "commands.md": commands.page,
     "events.md": events.page,
+    "kernel.md": kerneloptions.page,
     "metrics.md": metrics.page,
     "settings.md": settings.page,
 }

@@ -75,7 +75,10 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
             lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
     if not kernel.get("in_sync"):
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
-        lines.append(f"kernel: {drift}: meshd repairs this within a minute; if it persists: meshctl diff")
+        outlook = "meshd repairs this within a minute; if it persists: meshctl diff"
+        if kernel.get("repairable") is False:
+            outlook = "this kernel lacks an option, so meshd cannot repair this; for details: meshctl doctor"
+        lines.append(f"kernel: {drift}: {outlook}")
     return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
 
 

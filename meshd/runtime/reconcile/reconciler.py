@@ -101,6 +101,10 @@ class Reconciler:
         """Keep a feature's routing rules and routes in the kernel. Call this before ``start``."""
         self._route_sets.add(routes)
 
+    def rulesets(self) -> list[Ruleset]:
+        """Return the features' rulesets that are in use."""
+        return self._rulesets.active()
+
     async def remove_ruleset(self, ruleset: Ruleset) -> None:
         """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).remove)

@@ -107,7 +107,7 @@ class KernelWriter:
     def _publish(self) -> None:
         cache, barrier = self._cache, self._barrier
         counts = cache.counts()
-        counts["missing"] += self._rulesets.failed() + len(self._forwarding.blocked) + len(barrier.refused)
+        counts["missing"] += self._rulesets.failed() + len(self._forwarding.blocked) + barrier.missing
         for what, count in self.routes.counts().items():
             counts[what] += count
         self.status = KernelStatus(

@@ -30,6 +30,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
 
     cluster = SimpleNamespace(
         me=0,
+        alarms=SimpleNamespace(clear=lambda _: None),
         settings=SimpleNamespace(vxlan=SimpleNamespace(port=4789)),
         hosts={0: SimpleNamespace(underlay_mtu=1500, vtep=bytes(4))},
         node=SimpleNamespace(
