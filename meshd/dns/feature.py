@@ -57,13 +57,15 @@ class DnsFeature(Feature):
             resolver.forget()
 
         def network_changed(change: Change) -> None:
-            if isinstance(change.body, Network) and not has_default_route(change.body):
+            network = change.body or change.former
+            if isinstance(network, Network) and not has_default_route(network):
                 resolver.check_redirect()
             resolver.forget()
 
         yield Hooks(
             index={Kind.RECORD: self.static_names.follow},
             rulesets=[resolver.redirect, resolver.redirect.labels],
+            routing=[resolver.reply_rules],
             on_record={
                 Kind.ENDPOINT: endpoint_changed,
                 Kind.LOCAL_ENDPOINT: endpoint_changed,

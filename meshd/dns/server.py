@@ -16,7 +16,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import AlarmKind
-from meshd.dns import outage
+from meshd.dns import outage, replyrules
 from meshd.dns.directory import Directory
 from meshd.dns.otherbridges import OtherBridges
 from meshd.dns.proxy import Proxy
@@ -30,7 +30,6 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows
 from meshd.model import Address, EndpointId
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.plan.source_routing import has_default_route
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.sockets import bind
@@ -63,6 +62,7 @@ class Resolver:
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
+        self.reply_rules = replyrules.route_set()
         self.other_bridges = OtherBridges(cluster, cluster.reconciler, cluster.kernel, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
@@ -208,20 +208,25 @@ class Resolver:
         """Redirect containers' queries here, unless a firewall would drop them. Raises KernelError."""
         cluster = self._cluster
         opens = cluster.settings.firewall.open_forward
-        reply_rule = not all(map(has_default_route, cluster.networks.values()))
         try:
             await cluster.reconciler.in_kernel_thread(
-                functools.partial(cluster.kernel.names.open, opens=opens, reply_rule=reply_rule)
+                functools.partial(cluster.kernel.names.open, opens=opens)
             )
         except KernelError:
-            self.redirect.stop()
+            self._stop_redirect()
             raise
         await self.other_bridges.refresh()  # a firewall change may now block queries from Docker's bridges
         if not self._stopping:
+            self.reply_rules.put(None, replyrules.wanted(cluster.networks.values()))
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()
         if self.redirect.error is not None:
             raise self.redirect.error
+
+    def _stop_redirect(self) -> None:
+        self.redirect.stop()
+        if self.serves:  # otherwise the rules may be those of another cluster's name server
+            self.reply_rules.put(None, ())
 
     async def stop(self) -> None:
         """Stop redirecting DNS queries before the daemon exits, unless systemd queues them meanwhile."""
@@ -230,7 +235,7 @@ class Resolver:
         if self.waits and not self._cluster.left.is_set():
             return
         self._stopping = True
-        self.redirect.stop()
+        self._stop_redirect()
         await self._cluster.reconciler.settled()
         await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
 

@@ -209,6 +209,7 @@ class HostsFeature(Feature):
             tasks=[self.narrow_paths.run, self.narrow_paths.listen],
             on_leave=[self.narrow_paths.withdraw],
             rulesets=[self.narrow_paths.ruleset],
+            routing=self.narrow_paths.routes.sets,
         )
         path_watch = PathWatch(cluster)
         yield Hooks(

@@ -1,6 +1,6 @@
 """Fits the tunnel to each peer to the measured path MTU (node/pathmtu.py).
 
-A tunnel gets an MTU of its own (kernel/rows/tunnelroutes.py) in two cases:
+A tunnel gets an MTU of its own (plan/narrowroutes.py) in two cases:
 
 * The path is narrow: it carries less than a network in use needs. Senders must then adapt (pathlimits.py).
 * The kernel has learned a smaller path MTU than the measured one. The ICMP error was then about another
@@ -26,6 +26,7 @@ from meshd.model import HostId, NetworkId
 from meshd.node import PathChanged, TopologyChanged
 from meshd.plan import clamp, names, tunnel
 from meshd.plan.kerneloptions import MISSING, MissingOptionError
+from meshd.plan.narrowroutes import NarrowRoutes
 from meshd.plan.objects import Route
 from meshd.plan.served import Served
 from meshd.runtime import wakeups
@@ -50,6 +51,7 @@ class NarrowPaths:
         self._cluster, self._served = cluster, served
         self._limits = PathLimits(cluster, served)
         self.ruleset = self._limits.ruleset
+        self.routes = NarrowRoutes(cluster.settings.vxlan.port)
         self._wake = trio.Event()
         self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
         self._learned: dict[HostId, int] = {}  # the kernel's path MTUs that are too small for a network
@@ -78,6 +80,7 @@ class NarrowPaths:
     def device_changed(self, _: DevicesChanged) -> None:
         """Start a round now if there are routes, which may have to follow the host's own."""
         if self._mtus:
+            self.routes.tunnels.recheck()
             self._wake.set()
 
     def endpoint_changed(self, update: Update) -> None:
@@ -164,8 +167,7 @@ class NarrowPaths:
         held = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.held)
         self._mtus = {host: held[ip] for host, ip in self._underlay(cluster.hosts).items() if ip in held}
         if self._mtus:
-            limited = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
-            inside = {route.ip for route in limited}
+            inside = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
             self._whole_only = {host for host in self._mtus if tunnel.address(cluster.mark, host) in inside}
 
     async def look(self) -> None:
@@ -249,7 +251,7 @@ class NarrowPaths:
                 cluster.gossip.pump()
 
     async def _program(self, own: bytes, wireguard_port: int) -> None:
-        """Write the routes and tc filters. Raises KernelError."""
+        """Put the routes, and write the tc filters. Raises KernelError."""
         mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
         if not mtus and not self._programmed:
             return
@@ -262,17 +264,15 @@ class NarrowPaths:
             routes[route] = tunnel_room(self._mtus[host], own)
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
         filtered, known = {*self._used} if limited else set(), [*cluster.networks]
-        devices = {wireguard, *(name(id_) for id_ in known for name in (names.bridge, names.host))}
-
         refresh, self._stale_sockets = self._stale_sockets, False
-
-        def write() -> None:
-            kernel.tunnel_routes.ensure(own, mtus, ports, refresh)
-            kernel.tunnel_routes.limit(routes, devices)
-            kernel.second_pass(filtered, known)
-
+        in_kernel_thread = cluster.reconciler.in_kernel_thread
+        copies = await in_kernel_thread(kernel.tunnel_routes.copies, own, mtus) if mtus else []
+        self.routes.put_tunnels(copies, ports)
+        self.routes.put_limits(routes)
         await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
-        await cluster.reconciler.in_kernel_thread(write)
+        if refresh:
+            await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
+        await in_kernel_thread(kernel.second_pass, filtered, known)
         self._programmed = bool(mtus)
 
 

@@ -21,7 +21,7 @@ from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
-from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows
+from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows, subnetroutes
 from meshd.model import text_ip, text_mac
 from meshd.plan import names, recovered, tunnel
 from meshd.plan.claims import NAME_TABLE, ROUTE_PROTOCOL
@@ -57,6 +57,8 @@ def dump(
     devices = {index: seen for index, seen in ours.items() if not names.is_lan_bridge(seen.alias)}
     _addresses(link, devices, found)
     _routes(link, devices, found)
+    up = {seen.name: index for index, seen in devices.items() if seen.up and not seen.master}
+    found.lost_routes = subnetroutes.missing(link, found.ours.addrs, up)
     _gateway_routes(link, vxlan_port, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
     expected_on = {name: kernel for kernel in expected for name in kernel.links}

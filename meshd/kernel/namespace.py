@@ -33,7 +33,7 @@ from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
-from meshd.kernel.rows import addresses
+from meshd.kernel.rows import addresses, subnetroutes
 from meshd.kernel.rows.prefetch import Prefetch
 from meshd.kernel.rows.routing import Routing
 from meshd.kernel.rows.tunnelroutes import TunnelRoutes
@@ -45,7 +45,7 @@ from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConne
 from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import AddressCriteria
-from meshd.plan.objects import Dump, Kernel, Link, PeerDevice
+from meshd.plan.objects import Dump, Kernel, Link, PeerDevice, Route
 from meshd.plan.rulesets import Ruleset
 
 
@@ -193,6 +193,10 @@ class Namespace:
     def local_addresses(self) -> set[bytes]:
         """Return every address of this namespace, packed. Raises KernelError."""
         return addresses.local(self._netlink)
+
+    def restore_subnet_routes(self, routes: Iterable[Route]) -> list[Route]:
+        """Add a dump's ``lost_routes``, and return those that the kernel accepts. Raises KernelError."""
+        return subnetroutes.restore(self._netlink, routes)
 
     def has_other_cluster(self) -> bool:
         """Return whether another cluster's daemon has nftables tables on this host. Raises KernelError."""

@@ -204,3 +204,6 @@ class Dump(msgspec.Struct):
     ours: Kernel  # the objects that meshd owns, which are compared with the desired state
     foreign: list[Finding] = []  # other programs' objects on meshd's devices; reported, but never changed
     devices: dict[int, str] = {}  # all devices in the namespace: ifindex -> name
+    lost_routes: list[
+        Route
+    ] = []  # the missing subnet routes, which the kernel had added for meshd's addresses

@@ -79,6 +79,7 @@ class RoutingRule:
             "sport": "-".join(map(str, dict.fromkeys(self.source_ports))),
             "dport": "-".join(map(str, dict.fromkeys(self.ports))),
             "lookup": _TABLE_NAMES.get(self.table, self.table),
+            "priority": self.priority != RULE_PRIORITY and self.priority,
         }
         words = ["not"] * self.inverted + [f"{word} {value}" for word, value in selectors.items() if value]
         return "rule", " ".join(words) + ("" if self.source or self.to else f" (IPv{self.version})")
@@ -146,7 +147,7 @@ class RouteSet:
 
     * ``owns`` returns whether an entry in the kernel has a shape that the feature writes, or that an earlier
       version wrote. Such an entry is deleted unless it is wanted or another cluster's. The function runs in
-      the kernel thread, and sees only rules with meshd's priority and routes with meshd's protocol or metric.
+      the kernel thread, and sees only entries with one of meshd's rule priorities, protocols or metrics.
     * ``exclusive`` says that no other cluster writes these shapes, because they contain the VXLAN port, say.
       Otherwise an entry's devices tell whose it is (changes/routing.py).
     * ``needed_by`` lists the rulesets whose packets need the entries. New entries are always written before

@@ -16,8 +16,10 @@ import msgspec
 
 from meshd.config import MTU_DEFAULT, VXLAN_PORT
 from meshd.model import HostFacts, HostId, text_ip
-from meshd.plan import names
+from meshd.plan import names, routing
+from meshd.plan.claims import FALLBACK_METRIC, ROUTE_METRIC
 from meshd.plan.objects import Finding
+from meshd.plan.routing import MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
 from meshd.plan.topology import Topology
 from meshd.state.networks.encrypted import tunnel_room
 
@@ -25,7 +27,7 @@ SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose r
 PREFIX_BITS = 80  # a tunnel address is SITE, 32 bits of the cluster's id, and 48 bits of the host's id
 _ID_BYTES = 6
 _RELAY_BYTES = 4  # in a relay's prefix, this much of its id takes the place of the cluster's
-LOCAL_TABLE = 255  # the routing table that the kernel consults first
+LOCAL_TABLE = routing.LOCAL_TABLE  # the routing table that the kernel consults first
 
 ENABLE_IPV6 = "sysctl -w net.ipv6.conf.all.disable_ipv6=0"
 """The tunnel needs IPv6. Unlike `default`, `all` also changes the devices that already exist."""
@@ -135,6 +137,28 @@ class Steps(msgspec.Struct, frozen=True):
 
     def __bool__(self) -> bool:
         return self != Steps()
+
+
+def barrier_rule(tunnel_prefix: bytes) -> RoutingRule:
+    """Return the part RULE, at its usual priority."""
+    return RoutingRule(6, LOCAL_TABLE, to=Prefix(tunnel_prefix, PREFIX_BITS))
+
+
+def unreachable_route(tunnel_prefix: bytes) -> TableRoute:
+    """Return the part UNREACHABLE."""
+    return TableRoute(MAIN_TABLE, Prefix(tunnel_prefix, PREFIX_BITS), metric=FALLBACK_METRIC)
+
+
+def barrier_entries(want: Tunnel) -> dict[str, Entry]:
+    """Return the routes and the routing rule of the routing barrier, by the name of each part."""
+    to, wireguard = Prefix(want.prefix, PREFIX_BITS), (Hop(want.name),)
+    return {
+        UNREACHABLE: unreachable_route(want.prefix),
+        MAIN_ROUTE: TableRoute(MAIN_TABLE, to, wireguard, ROUTE_METRIC, want.address),
+        LOCAL_ROUTE: TableRoute(LOCAL_TABLE, to, wireguard, ROUTE_METRIC, want.address),
+        SINK: TableRoute(LOCAL_TABLE, to, (Hop(want.sink),), FALLBACK_METRIC),
+        RULE: barrier_rule(want.prefix),
+    }
 
 
 def prefix(address: bytes) -> bytes:
@@ -272,15 +296,8 @@ def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
         yield Finding(
             "link", device, "not in the kernel" if seen.device is None else "is configured differently"
         )
-    to = f"{text_ip(want.prefix)}/{PREFIX_BITS}"
-    told = {
-        ADDRESS: ("addr", f"{text_ip(want.address)}/128 {device}"),
-        UNREACHABLE: ("route", f"unreachable {to}"),
-        MAIN_ROUTE: ("route", f"{to} {device}"),
-        LOCAL_ROUTE: ("route", f"{to} {device} table local"),
-        SINK: ("route", f"{to} dev {want.sink} table local"),
-        RULE: ("rule", f"to {to} lookup local"),
-    }
+    told = {part: entry.named for part, entry in barrier_entries(want).items()}
+    told[ADDRESS] = "addr", f"{text_ip(want.address)}/128 {device}"
     for route in todo.routes:
         yield Finding(*told[route], "not in the kernel")
     for own in sorted(todo.new_addresses):

@@ -186,8 +186,8 @@ class RouteKeeper:
     def _compare(self) -> Difference:
         """Read the rules, and only those tables that may have the features' routes. Raises KernelError."""
         kernel, wanted, known = self._kernel, self._wanted, self._present | self._surplus.keys()
-        rules = [each for each in self._read_rules() if may_be_ours(each)]
-        owned = [rule for rule in rules if any(each.owns(rule) for each in wanted)]
+        rules = self._read_rules()
+        owned = [rule for rule in rules if may_be_ours(rule) and any(each.owns(rule) for each in wanted)]
         tables = {rule.table for rule in owned} - HOST_TABLES
         tables |= {each.table for each in known.union(*wanted.values()) if isinstance(each, TableRoute)}
         for unsearched in wanted.keys() - self._searched:

@@ -1,5 +1,6 @@
 """Writes route sets into a real kernel, as the reconciler does."""
 
+from meshd.plan.narrowroutes import NarrowRoutes
 from meshd.runtime.routing import RouteKeeper
 
 
@@ -13,3 +14,16 @@ def write_routes(keeper: RouteKeeper, *sets, cluster="0" * 8, deletions=True):
 
 def keeper_of(kernel) -> RouteKeeper:
     return RouteKeeper(kernel.routing, kernel.has_other_cluster)
+
+
+def write_limits(kernel, mtus, cluster="0" * 8):
+    """Write the limits for narrow paths, as a newly started daemon would."""
+    routes = NarrowRoutes(4789)
+    routes.put_limits(mtus)
+    write_routes(keeper_of(kernel), routes.limits, cluster=cluster)
+
+
+def write_tunnel_mtus(kernel, source, mtus):
+    routes = NarrowRoutes(4789)
+    routes.put_tunnels(kernel.tunnel_routes.copies(source, mtus))
+    write_routes(keeper_of(kernel), routes.tunnels)

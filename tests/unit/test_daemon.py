@@ -108,7 +108,6 @@ class Process:
         kernel.watch = lambda: steps.append("watch kernel") or contextlib.nullcontext(kernel.events)
         kernel.close = lambda: steps.append("close kernel")
         kernel.forwarding = lambda: FORWARDING
-        kernel.tunnel_routes = SimpleNamespace(ensure=lambda *_: None, limit=lambda *_: None)
         kernel.second_pass = lambda *_: None
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)

@@ -1,24 +1,21 @@
 """Makes this host's name server reachable from containers.
 
-Adds the server's addresses, a routing rule for its replies, and accept rules in other firewalls. Calls block;
-use one thread at a time. meshd/dns/redirect.py redirects the queries to the server.
+Adds the server's addresses, and accept rules in other firewalls. Calls block; use one thread at a time.
+meshd/dns/redirect.py redirects the queries to the server.
 """
 
-import functools
 from collections.abc import Set
 from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import inside, linkdump
+from meshd.kernel.devices import linkdump
 from meshd.kernel.firewall import blockers, foreign
 from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.netlink.netlink import Netlink
-from meshd.kernel.rows import addresses, rules
-from meshd.plan.claims import NAME_TABLE, RULE_PRIORITY
+from meshd.kernel.rows import addresses
 from meshd.plan.names import BRIDGE, NAME_SERVERS, is_ours
 from meshd.plan.objects import Addr
-from meshd.plan.source_routing import Rule
 
 LOOPBACK = {"lo": 1}
 """The name server's addresses are on lo, because a network manager would remove them from a NIC."""
@@ -40,13 +37,10 @@ class NameServerAccess:
         self._link = link
         self._opened_at: foreign.Firewalls | None = None  # the other firewalls, if they accept the queries
 
-    def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
+    def open(self, *, opens: bool = True) -> None:
         """Make the name server reachable, and restore any of its addresses or rules that were removed.
 
-        If ``opens`` is true, accept rules may be added to other firewalls. If ``reply_rule`` is true, a
-        routing rule is added for DNS replies into networks without a default route. That rule is optional
-        because, once a host has had any custom routing rule, every route lookup is slower until the next
-        boot.
+        If ``opens`` is true, accept rules may be added to other firewalls.
 
         Raises KernelError, also if another firewall would drop the queries.
         """
@@ -58,8 +52,6 @@ class NameServerAccess:
         if self._opened_at is not (firewalls := self._openings.firewalls()):
             self._link.transact(addresses.put(_ADDRESSES, LOOPBACK))
             self._opened_at = firewalls
-        if reply_rule:  # add the rule on every call, because systemd-networkd deletes other programs' rules
-            self._link.transact(_rules(rules.RTM_NEWRULE))
 
     def _open_firewalls(self, *, opens: bool) -> None:
         self._openings.ensure("input", wanted=opens)
@@ -104,14 +96,6 @@ class NameServerAccess:
         return found
 
     def clear(self) -> None:
-        """Remove the server's addresses and routing rules."""
+        """Remove the server's addresses."""
         self._opened_at = None
-        self._link.transact([*addresses.delete(_ADDRESSES, LOOPBACK), *_rules(rules.RTM_DELRULE)])
-
-
-@functools.cache
-def _rules(kind: int) -> list[bytes]:
-    return [
-        inside.pack_rule(kind, version, Rule(RULE_PRIORITY, NAME_TABLE, server))
-        for version, server in zip((4, 6), NAME_SERVERS, strict=True)
-    ]
+        self._link.transact(addresses.delete(_ADDRESSES, LOOPBACK))

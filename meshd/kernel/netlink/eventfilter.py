@@ -2,7 +2,8 @@
 
 * new neighbours that we wrote, which are a third of all events while 100,000 endpoints are programmed,
 * neighbours that the kernel learns or ages, which would wake an idle daemon every other second,
-* routes without our protocol number, which a router may change by the thousand.
+* routes without our protocol number, which a router may change by the thousand. Some of our routes have the
+  kernel's number, so those pass if a process changes them.
 
 The kernel runs the filter on each message as it is sent (net/netlink/af_netlink.c, do_one_broadcast). The
 event for a new neighbour entry names its writer (nlmsg_pid). Events for FDB entries and deleted neighbours do
@@ -13,7 +14,7 @@ import ctypes
 import socket
 import struct
 
-from meshd.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE
+from meshd.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE, RTPROT_KERNEL
 from meshd.kernel.rows.rows import AF_BRIDGE, NTF_EXT_LEARNED, NUD_NOARP, NUD_PERMANENT, RTM_NEWNEIGH
 from meshd.plan.claims import ROUTE_PROTOCOL
 from meshd.wire.filter import Instruction, pack
@@ -38,23 +39,26 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),
         Instruction(_JUMP_EQ, 2, 0, _as_bpf_loads("=H", RTM_NEWNEIGH)),
         Instruction(_JUMP_EQ, 12, 0, _as_bpf_loads("=H", RTM_NEWROUTE)),
-        Instruction(_JUMP_EQ, 11, 14, _as_bpf_loads("=H", RTM_DELROUTE)),
+        Instruction(_JUMP_EQ, 11, 17, _as_bpf_loads("=H", RTM_DELROUTE)),
         Instruction(_LD_BYTE, 0, 0, _FAMILY_AT),
         Instruction(_JUMP_EQ, 7, 0, AF_BRIDGE),
         # The event is a new neighbour entry: check its sender, state and flags.
         Instruction(_LD_WORD, 0, 0, _PORT_AT),
-        Instruction(_JUMP_EQ, 9, 0, _as_bpf_loads("=I", port_id)),
-        Instruction(_JUMP_EQ, 0, 9, _KERNEL),
+        Instruction(_JUMP_EQ, 12, 0, _as_bpf_loads("=I", port_id)),
+        Instruction(_JUMP_EQ, 0, 12, _KERNEL),
         Instruction(_LD_HALF, 0, 0, _STATE_AT),
-        Instruction(_JUMP_ANY, 7, 0, _as_bpf_loads("=H", NUD_NOARP | NUD_PERMANENT)),
+        Instruction(_JUMP_ANY, 10, 0, _as_bpf_loads("=H", NUD_NOARP | NUD_PERMANENT)),
         Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
-        Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
+        Instruction(_JUMP_ANY, 8, 7, NTF_EXT_LEARNED),
         # The event is a new FDB entry. Drop it if it is for the device that we are filling in bulk.
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
-        Instruction(_JUMP_EQ, 2, 3, _as_bpf_loads("=I", filled)),
-        # The event is a route change: keep it only if it has our protocol number.
+        Instruction(_JUMP_EQ, 5, 6, _as_bpf_loads("=I", filled)),
+        # The event is a route change: check its protocol number, and then its sender.
         Instruction(_LD_BYTE, 0, 0, _PROTOCOL_AT),
-        Instruction(_JUMP_EQ, 1, 0, ROUTE_PROTOCOL),
+        Instruction(_JUMP_EQ, 4, 0, ROUTE_PROTOCOL),
+        Instruction(_JUMP_EQ, 0, 2, RTPROT_KERNEL),
+        Instruction(_LD_WORD, 0, 0, _PORT_AT),
+        Instruction(_JUMP_EQ, 0, 1, _KERNEL),
         Instruction(_RETURN, 0, 0, _NOTHING),
         Instruction(_RETURN, 0, 0, _WHOLE),
     ]

@@ -4,7 +4,7 @@ The stream omits:
 
 * FDB entries, neighbour entries and routes, unless they are on one of our devices (judging by its name) or on
   a port of one of our bridges,
-* routes without our protocol number,
+* routes without our protocol number, unless a process deletes one with the kernel's,
 * IPv4 routing rules that come after ours,
 * neighbours that the kernel learns, and the FDB entry for a device's own MAC,
 * changes to other programs' NAT tables and sets,
@@ -32,7 +32,7 @@ from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, hostroutes, rows, rules
 from meshd.plan import names
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.plan.claims import RULE_PRIORITY
+from meshd.plan.claims import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
@@ -207,10 +207,7 @@ class Watch:
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
             return self._link(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
         if kind in (hostroutes.RTM_NEWROUTE, hostroutes.RTM_DELROUTE):
-            index, gone = hostroutes.parse_event(chunk, start, end), kind == hostroutes.RTM_DELROUTE
-            name = self._name(index)
-            mine = mine or (gone and self._own_events.is_deleting(name))
-            return KernelEvent("route", index, name, gone, mine) if index else None
+            return self._route(kind == hostroutes.RTM_DELROUTE, mine, chunk, start, end)
         if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):
             family, priority = rules.parse_event(chunk, start, end)
             matters = priority <= RULE_PRIORITY or family == socket.AF_INET6  # that may bypass WireGuard
@@ -230,6 +227,17 @@ class Watch:
             )
             return KernelEvent("address", address.ifindex, name, not put, mine)
         return None
+
+    def _route(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+        protocol, index = hostroutes.parse_event(chunk, start, end)
+        if protocol == hostroutes.RTPROT_KERNEL:  # a subnet route, or a route for a narrow path
+            by_process = bool(frames.HEADER.unpack_from(chunk, start)[4])
+            matters = gone and by_process and index in self._ours
+        else:
+            matters = protocol == ROUTE_PROTOCOL and bool(index)
+        name = self._name(index)
+        mine = mine or (gone and self._own_events.is_deleting(name))
+        return KernelEvent("route", index, name, gone, mine) if matters else None
 
     def _entry_event(self, message: bytes) -> KernelEvent | None:
         may_be_a_bridges = message[frames.HEADER_BYTES] == rows.AF_BRIDGE

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from meshd.kernel.netlink import frames, netlink
-from meshd.plan.claims import LIMIT_METRIC, ROUTE_METRIC, ROUTE_PROTOCOL
+from meshd.plan.claims import ROUTE_METRIC, ROUTE_PROTOCOL
 from meshd.plan.objects import Route
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
@@ -20,9 +20,7 @@ RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TAB
 RTA_METRICS, RTAX_LOCK, RTAX_MTU = 8, 1, 2
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
-# The protocol of the routes with LIMIT_METRIC. After a rollback, 0.2.1471 ignores only this one: it would try
-# forever to delete a route with ROUTE_PROTOCOL, and report any other as foreign.
-LIMIT_PROTOCOL = RTPROT_KERNEL
+RTM_F_FIB_MATCH = 0x2000  # makes a lookup return the table's entry, without what the kernel has learned
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
 HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
@@ -47,16 +45,15 @@ def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
     )
 
 
-def _message(kind: int, flags: int, route: Route, index: Mapping[str, int], mtu: int = 0) -> bytes:
-    protocol = LIMIT_PROTOCOL if route.metric == LIMIT_METRIC and not route.via else ROUTE_PROTOCOL
-    body = unicast(route.ip, route.prefix or 8 * len(route.ip), protocol, on_link=not route.via)
+def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
+    body = unicast(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
     body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
         body += frames.u32(RTA_TABLE, route.table)
     if route.via or route.source:
         body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
-    return frames.request(kind, flags, body + (locked_mtu(mtu) if route.locked else b""))
+    return frames.request(kind, flags, body + (locked_mtu() if route.locked else b""))
 
 
 def locked_mtu(mtu: int = 0) -> bytes:
@@ -64,9 +61,9 @@ def locked_mtu(mtu: int = 0) -> bytes:
     return frames.attribute(RTA_METRICS, frames.u32(RTAX_LOCK, 1 << RTAX_MTU) + frames.u32(RTAX_MTU, mtu))
 
 
-def put(routes: Iterable[Route], index: Mapping[str, int], mtu: int = 0) -> list[bytes]:
-    """Pack create-or-replace requests. Locked routes get ``mtu``, or by default their device's MTU."""
-    return [_message(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index, mtu) for route in routes]
+def put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
+    """Pack create-or-replace requests. Locked routes get their device's MTU."""
+    return [_message(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index) for route in routes]
 
 
 def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
@@ -79,12 +76,11 @@ def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
     return frames.request(RTM_GETROUTE, 0, header(family, protocol=protocol) + frames.u32(RTA_TABLE, table))
 
 
-def parse_event(chunk: bytes, start: int, end: int) -> int:
-    """Return the ifindex of the device in a route event, or 0 if the route lacks our protocol number."""
+def parse_event(chunk: bytes, start: int, end: int) -> tuple[int, int]:
+    """Return the protocol of the route in an event, and the ifindex of its first device or 0."""
     at = start + frames.HEADER_BYTES
-    if RTMSG.unpack_from(chunk, at)[5] != ROUTE_PROTOCOL:
-        return 0
-    return frames.number(frames.attributes(chunk, at + RTMSG.size, end).get(RTA_OIF))
+    devices = _devices(frames.attributes(chunk, at + RTMSG.size, end))
+    return RTMSG.unpack_from(chunk, at)[5], next(devices, 0)
 
 
 class RouteInfo(NamedTuple):

@@ -3,17 +3,13 @@
 from collections.abc import Iterator
 
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows.hostroutes import RTMSG, RTPROT_KERNEL, header
+from meshd.kernel.rows.hostroutes import RTMSG, header
 
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE = 1, 2, 3, 6, 14, 15
 FRA_PROTOCOL, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 21, 22, 23, 24
-FIB_RULE_INVERT, FIB_RULE_IIF_DETACHED, FIB_RULE_FIND_SADDR = 0x2, 0x8, 0x10000
+FIB_RULE_INVERT, FIB_RULE_FIND_SADDR = 0x2, 0x10000
 FR_ACT_TO_TBL = 1
-
-# An attribute that labels a routing rule as the kernel's. systemd-networkd deletes other programs' routing
-# rules unless they have this label.
-AS_KERNEL = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))
 
 
 def request(kind: int, family: int, priority: int, table: int, match: bytes, **fields: int) -> bytes:

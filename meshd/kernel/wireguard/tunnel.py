@@ -68,7 +68,7 @@ class Wireguard:
         seen = linkdump.get(self._netlink, want.name)
         index = 0 if seen is None else seen.ifindex
         try:
-            routes = frozenset(self._barrier.present(want, index))
+            routes = frozenset(self._barrier.present(want))
         except KernelError as error:
             raise _with_advice(error) from None
         if seen is None:
@@ -83,7 +83,7 @@ class Wireguard:
 
     def bar(self, want: Tunnel) -> None:
         """Add the routes that drop tunnel packets while WireGuard is unavailable. Raises KernelError."""
-        self._barrier.put(want, WITHOUT_DEVICE - self._barrier.present(want, 0))
+        self._barrier.put(want, WITHOUT_DEVICE - self._barrier.present(want))
 
     def detour(self, want: Tunnel) -> str:
         """If the host routes tunnel packets past WireGuard, describe the wrong route. Otherwise return "".
@@ -114,7 +114,7 @@ class Wireguard:
             raise failures.no_device(want.name)
         if ADDRESS in steps.routes:
             send(self._netlink, addresses.put([Addr(want.name, want.address, 128)], {want.name: index}))
-        self._barrier.put(want, steps.routes, index)
+        self._barrier.put(want, steps.routes)
         for pack, ips in ((addresses.put, steps.new_addresses), (addresses.delete, steps.old_addresses)):
             if ips:
                 requests = pack([Addr(want.name, ip, PREFIX_BITS) for ip in sorted(ips)], {want.name: index})

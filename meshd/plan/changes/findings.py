@@ -44,6 +44,7 @@ def findings(
         return Finding(*kinds.in_table(named, table), why if also == why else f"{why}; {also}")
 
     missing = [finding(*each) for each in (*misnamed, *_missing(desired, actual))]
+    missing += (finding(kinds.ROUTE.named(route), WHY_ABSENT) for route in dump.lost_routes)
     stale = [finding(*each) for each in _stale(desired, actual)]
     return {"missing": missing, "stale": stale, "foreign": list(dump.foreign)}
 

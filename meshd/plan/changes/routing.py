@@ -11,6 +11,7 @@ from meshd.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, RouteSet, Routing
 Wanted = Mapping[RouteSet, Set[Entry]]
 
 HOST_TABLES = frozenset({MAIN_TABLE, LOCAL_TABLE})  # these hold other programs' routes too
+EARLY_RULE_PRIORITIES = range(40, 53)  # of copies of meshd's rules, ahead of a VPN that started later
 
 
 class Device(NamedTuple):
@@ -32,7 +33,7 @@ class RoutingState(NamedTuple):
 def may_be_ours(entry: Entry) -> bool:
     """Return whether an entry has the numbers by which meshd labels its own."""
     if isinstance(entry, RoutingRule):
-        return entry.priority == RULE_PRIORITY and not entry.unusual
+        return EARLY_RULE_PRIORITIES.start <= entry.priority <= RULE_PRIORITY and not entry.unusual
     return entry.protocol == ROUTE_PROTOCOL or entry.metric == LIMIT_METRIC
 
 
@@ -43,6 +44,24 @@ def possible(entries: Iterable[Entry], devices: Mapping[str, Device]) -> Iterato
             yield entry
         elif hops := tuple(hop for hop in entry.hops if hop.dev in devices and devices[hop.dev].up):
             yield entry if hops == entry.hops else dataclasses.replace(entry, hops=hops)
+
+
+def early_copies(entries: Iterable[Entry], rules: Iterable[RoutingRule]) -> set[Entry]:
+    """Return copies of the rules in ``entries`` that come before a VPN's ``rules``, if those capture them.
+
+    wg-quick adds its rules without a priority, so the kernel numbers them downwards from meshd's. The
+    originals stay, because earlier versions look for them after a rollback.
+    """
+    ahead = [
+        each.priority for each in rules if each.priority in EARLY_RULE_PRIORITIES[1:] and _is_broad(each)
+    ]
+    own = (each for each in entries if isinstance(each, RoutingRule))
+    return {dataclasses.replace(each, priority=min(ahead) - 1) for each in own} if ahead else set()
+
+
+def _is_broad(rule: RoutingRule) -> bool:
+    """Return whether a rule applies to unmarked packets of any address and device. None of meshd's does."""
+    return not (rule.source or rule.to or rule.iif) and (rule.inverted or not rule.mark)
 
 
 class Difference:
@@ -66,6 +85,7 @@ class Difference:
         self._ours = {name for name in aliases if aliases[name].startswith(names.alias_prefix(cluster))}
         self._theirs = {name for name in aliases if aliases[name].startswith(f"{names.MARK}:")} - self._ours
         entries = {entry for some in wanted.values() for entry in possible(some, state.devices)}
+        entries |= early_copies(entries, state.rules)
         found: set[Entry] = {*state.rules, *state.routes}
         self.present, self.missing = entries & found, entries - found
         by_key = {route.key: route for route in state.routes}

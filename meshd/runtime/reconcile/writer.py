@@ -14,7 +14,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.model import EndpointId, NetworkId
 from meshd.plan.barrier import Slot
 from meshd.plan.changes.kernelcache import KernelCache
-from meshd.plan.changes.kinds import Named
+from meshd.plan.changes.kinds import ROUTE, Named
 from meshd.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, expand_bulk
 from meshd.plan.changes.routing import Wanted
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
@@ -188,6 +188,7 @@ class KernelWriter:
         for name in protected:
             dump.ours.links.pop(name, None)
         ops, repairs = cache.compare(view, dump.ours, now, deletions=deletions, devices=dump.devices)
+        restored = self._namespace.restore_subnet_routes(dump.lost_routes) if dump.lost_routes else []
         unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
         links, has_rules = cache.have.links, self._rulesets.marks_packets()
@@ -195,7 +196,7 @@ class KernelWriter:
             links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
         )
         self.routes.finish(_changed_devices(ops), deletions=deletions)
-        rerouted = self.routes.take_repaired()
+        rerouted = [*map(ROUTE.named, restored), *self.routes.take_repaired()]
         cache.flapping.note_rules(rerouted, now)
         result.repaired_extras += rerouted
         if self._bypass is not None:

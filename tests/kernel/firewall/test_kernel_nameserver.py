@@ -125,7 +125,7 @@ def test_where_nothing_changed_nothing_is_asked_again(host, monkeypatch):
     netns.call(kernel.names.open)
 
 
-def test_routing_rules_are_repaired_and_clear_leaves_nothing(host):
+def test_clear_leaves_nothing(host):
     netns, kernel = host
 
     def state():
@@ -133,10 +133,7 @@ def test_routing_rules_are_repaired_and_clear_leaves_nothing(host):
 
     before = state()
     netns.call(kernel.names.open)
-    for family, server in zip(("-4", "-6"), NAME_SERVERS, strict=True):
-        netns.run("ip", family, "rule", "delete", "priority", "53")
-        netns.call(kernel.names.open)
-        assert f"from {server} lookup 7953" in state()
+    assert state() != before
     netns.call(kernel.names.clear)
     assert state() == before
 

@@ -36,7 +36,7 @@ from meshd.state.pathcheck import limit_of
 from tests.lab.labtools import long_except
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
-from tests.support.routing import keeper_of, write_routes
+from tests.support.routing import keeper_of, write_limits, write_routes, write_tunnel_mtus
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
@@ -270,14 +270,14 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
     limit, daemons = limit_of(lab.network, bytes(4), NARROW, fragments=False), []
     for host, (me, peer) in zip(lab.hosts, itertools.permutations(HOSTS), strict=True):
         own, other = packed(wires.address(HOSTS[me]), wires.address(HOSTS[peer]))
-        host.call(host.kernel.tunnel_routes.ensure, own, {other: NARROW})
+        host.call(write_tunnel_mtus, host.kernel, own, {other: NARROW})
         host.call(host.kernel.second_pass, {NET}, ())
         records = {"endpoints": lab.endpoints, "networks": {NET: lab.network}, "hosts": {me: FACTS[me]}}
         settings = SimpleNamespace(vxlan=SimpleNamespace(port=4789))
         limits = PathLimits(SimpleNamespace(me=me, settings=settings, **records), host.served)
         limits.replace({(peer, NET): limit})
         host.write(limits.ruleset)
-        host.call(host.kernel.tunnel_routes.limit, limits.routes(), {names.bridge(NET)})
+        host.call(write_limits, host.kernel, limits.routes())
         daemons.append((host, limits, lab.stack.enter_context(closing(host.call(nflog.PacketLog, 4789)))))
 
     def answered(way, size):

@@ -14,6 +14,7 @@ from meshd.plan.claims import NAME_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 from tests.kernel.layout import ip
+from tests.support.routing import write_limits
 
 NETWORK = bytes(ID_BYTES)
 SCRIPT = Path(__file__).parents[3] / "systemd/forget"
@@ -69,7 +70,7 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
     assert netns.run("ip", "-6", "rule").stdout.count("lookup local") == 1
 
 
-def test_a_purge_removes_the_routes_for_narrow_paths_which_the_reconciler_leaves_alone(netns):
+def test_a_purge_removes_the_routes_for_narrow_paths_which_belong_to_no_network(netns):
     netns.run("ip", "link", "add", OURS, "up", "type", "bridge")
     netns.run("ip", "link", "set", OURS, "alias", names.alias("c1c2c3c4", NETWORK))
     limits = {
@@ -78,8 +79,8 @@ def test_a_purge_removes_the_routes_for_narrow_paths_which_the_reconciler_leaves
         for table in (LOCAL_TABLE, NAME_TABLE)
     }
     with netns.call(Namespace) as kernel:
-        netns.call(kernel.tunnel_routes.limit, limits, {OURS})
-        assert netns.call(kernel.tunnel_routes.limited) == limits
+        netns.call(write_limits, kernel, limits)
+        assert netns.run("ip", "route", "show", "table", "all").stdout.count("7946") == len(limits)
         found = netns.call(kernel.dump, "c1c2c3c4")
         assert (OURS in found.ours.links, found.ours.routes, found.foreign) == (True, {}, [])
     netns.run("sh", "-e", str(SCRIPT))

@@ -282,7 +282,9 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
 ):
     learnt = {"state": REACHABLE, "flags": 0}
     dropped = [neighbour(by=US), neighbour(**learnt), route(protocol=4), route(DELROUTE, protocol=4)]
+    dropped += [route(DELROUTE, protocol=2), route(DELROUTE, protocol=186, by=SOMEBODY)]
     passed = [
+        route(DELROUTE, protocol=2, by=SOMEBODY),
         neighbour(by=SOMEBODY, **learnt),
         neighbour(DELNEIGH, **learnt),
         neighbour(state=REACHABLE),

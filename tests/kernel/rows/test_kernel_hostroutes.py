@@ -62,7 +62,7 @@ def test_a_dump_that_the_kernel_did_not_filter_is_filtered_here_and_a_failed_one
         hostroutes.read(Scripted(refusal(errno.ENOBUFS)), AF_INET)
 
 
-def test_only_the_event_of_a_route_of_ours_names_its_device():
+def test_the_event_of_a_route_names_its_protocol_and_device():
     (ours,) = hostroutes.delete([ROUTE], INDEX)
     chunk, size = ours[:21] + b"\3" + ours[22:] + ours, len(ours)
-    assert [hostroutes.parse_event(chunk, start, start + size) for start in (0, size)] == [0, 20]
+    assert [hostroutes.parse_event(chunk, start, start + size) for start in (0, size)] == [(3, 20), (109, 20)]

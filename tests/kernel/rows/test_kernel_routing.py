@@ -5,13 +5,15 @@ import errno
 import pytest
 
 from meshd.errors import KernelError
+from meshd.kernel.rows import subnetroutes
 from meshd.kernel.rows.routing import Routing
 from meshd.kernel.rows.rules import RTM_NEWRULE
 from meshd.plan import names
+from meshd.plan.objects import Addr
 from meshd.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, TableRoute
 from meshd.plan.rulesets import Ruleset
 from meshd.runtime.routing import RouteKeeper
-from tests.kernel.inplace import DELROUTE, here  # noqa: F401 - a fixture
+from tests.kernel.inplace import DELROUTE, GETROUTE, here  # noqa: F401 - a fixture
 from tests.kernel.layout import ip
 from tests.support.routing import write_routes
 
@@ -193,3 +195,34 @@ def test_refusals_are_shown_and_retried(host):
     assert all(each.endswith("the kernel refused: no") for some in daemon.diff().values() for each in some)
     host.link._refusals.clear()
     assert (daemon.compare(), daemon.diff()) == ([], NOTHING)
+
+
+def test_two_clusters_put_their_rules_ahead_of_a_later_vpn_and_not_of_each_other(host):
+    daemons = Daemon(host, shared=True), Daemon(host, OTHER_CLUSTER, shared=True)
+    for daemon, entries in zip(daemons, (way(1000, OURS), way(1001, THEIRS)), strict=True):
+        daemon.put(entries)
+    host.ip(f"route add default dev {SECOND} table 51820")
+    before = listing(host)
+    host.ip("rule add not fwmark 51820 table 51820", "rule add table main suppress_prefixlength 0")
+    assert [each.compare() for each in daemons * 2] == [[]] * 4
+    assert {line[:3] for line in listing(host) if "lookup 100" in line} == {"50:", "53:"}
+    for mark, device in ((1000, OURS), (1001, THEIRS), (0, SECOND)):
+        assert device in host.ip(f"route get 10.1.0.1 mark {mark}")[0]
+    host.ip("rule delete pref 51", "rule delete pref 52")
+    assert ([each.compare() for each in daemons], listing(host)) == ([[], []], before)
+
+
+@pytest.mark.parametrize(("own", "bits"), [("10.1.0.1", 24), ("fd01::1", 64), ("fe80::1", 64)])
+def test_a_subnet_route_is_restored_beside_another_devices_and_still_goes_with_its_address(host, own, bits):
+    family, nodad = ("-6", "nodad") if ":" in own else ("-4", "")
+    addrs, index = [Addr(OURS, ip(own), bits)], {OURS: host.link.index_of(OURS)}
+    host.ip(f"address add {own}1/{bits} dev {SECOND} {nodad}")
+    without = listing(host)
+    host.ip(f"address add {own}/{bits} dev {OURS} {nodad}")
+    complete = listing(host)
+    assert (subnetroutes.missing(host.link, addrs, index), len(host.link.asked)) == ([], 1), "no dump"
+    host.run("ip", family, "route", "flush", "dev", OURS)
+    assert subnetroutes.restore(host.link, subnetroutes.missing(host.link, addrs, index))
+    assert listing(host) == complete
+    host.ip(f"address delete {own}/{bits} dev {OURS}")
+    assert listing(host) == without

@@ -12,6 +12,7 @@ from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
 from meshd.state.pathcheck import Limit
 from tests.kernel.layout import ip
+from tests.support.routing import write_limits, write_tunnel_mtus
 
 
 @pytest.mark.guest
@@ -27,6 +28,7 @@ def test_only_tunnel_packets_get_the_mtu_and_they_follow_the_hosts_route(netns, 
         link set lo up
         link add name a up type veth peer name b
         link set dev b up
+        link set dev a alias meshd:00000000:00
         address add {own}/24 dev a {"nodad" if ":" in own else ""}
     """)  # fmt: skip
 
@@ -38,12 +40,12 @@ def test_only_tunnel_packets_get_the_mtu_and_they_follow_the_hosts_route(netns, 
         routes = kernel.tunnel_routes
         for router in routers:
             netns.run("ip", "route", "replace", peer, "via", router, "dev", "a")
-            routes.ensure(ip(own), {ip(peer): 1400})
+            write_tunnel_mtus(kernel, ip(own), {ip(peer): 1400})
             assert f"via {router} " in route(4789)
             assert "mtu lock 1400" in route(4789)
             assert "mtu" not in route(53)
         assert (routes.held(), routes.learned(ip(own), [ip(peer)])) == ({ip(peer): 1400}, {})
-        routes.ensure(ip(own), {})
+        write_tunnel_mtus(kernel, ip(own), {})
     assert "mtu" not in route(4789)
     assert "7950" not in netns.run("ip", "-6" if ":" in own else "-4", "rule").stdout
 
@@ -54,20 +56,21 @@ def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
     netns.run("ip", "-batch", "-", input=f"""
         link add name a up type veth peer name b
         link set dev b up
+        link set dev a alias meshd:00000000:00
         route add {stem}0/{bits} dev a table local
     """)  # fmt: skip
     with closing(netns.call(Namespace)) as kernel:
         routes, route = kernel.tunnel_routes, Route("a", ip(f"{stem}2"), b"", table=LOCAL_TABLE)
         for mtu in (1328, 1200):
-            netns.call(routes.limit, {route: mtu}, {"a"})
+            netns.call(write_limits, kernel, {route: mtu})
             assert f"mtu lock {mtu}" in netns.run("ip", "route", "get", f"{stem}2").stdout
-            assert netns.call(routes.limited) == {route: mtu}
+            assert netns.call(routes.limited) == ({route.ip} if ":" in stem else set())
         listed = netns.run("ip", "route", "show", "table", "all", "metric", "7946").stdout
         assert "proto kernel" in listed, "0.2.1471 ignores no other protocol after a rollback"
         assert "mtu" not in netns.run("ip", "route", "get", f"{stem}3").stdout
-        netns.call(routes.limit, {}, {"b"})
-        assert netns.call(routes.limited), "the route may be another cluster's"
-        netns.call(routes.limit, {}, {"a"})
+        netns.call(write_limits, kernel, {}, "01234567")
+        assert "mtu" in netns.run("ip", "route", "get", f"{stem}2").stdout, "it is another cluster's"
+        netns.call(write_limits, kernel, {})
     assert "mtu" not in netns.run("ip", "route", "get", f"{stem}2").stdout
 
 
@@ -77,6 +80,7 @@ def test_received_packets_get_routes_that_the_hosts_own_packets_do_not_use(netns
         link set lo up
         link add name a up type veth peer name b
         link set dev b up
+        link set dev a alias meshd:00000000:00
         address add 10.1.0.1/24 dev a
     """)  # fmt: skip
     netns.run("sysctl", "-w", "net.ipv4.ip_forward=1")
@@ -85,13 +89,12 @@ def test_received_packets_get_routes_that_the_hosts_own_packets_do_not_use(netns
         return netns.run("ip", "route", "get", "10.1.0.2", *flow).stdout
 
     with closing(netns.call(Namespace)) as kernel:
-        limit = kernel.tunnel_routes.limit
         for _ in range(2):
-            netns.call(limit, {Route("a", ip("10.1.0.2"), b"", table=RECEIVED_TABLE): 1430}, {"a"})
-        netns.call(limit, {}, {"b"})  # another cluster must leave the rule alone
+            netns.call(write_limits, kernel, {Route("a", ip("10.1.0.2"), b"", table=RECEIVED_TABLE): 1430})
+        netns.call(write_limits, kernel, {}, "01234567")  # another cluster must leave the rule alone
         assert "mtu lock 1430" in route("from", "10.1.0.3", "iif", "a")
         assert "mtu" not in route()
-        netns.call(limit, {}, {"a"})
+        netns.call(write_limits, kernel, {})
     assert str(RECEIVED_TABLE) not in netns.run("ip", "rule").stdout
 
 

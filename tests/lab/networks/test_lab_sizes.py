@@ -329,3 +329,22 @@ def test_a_restarted_daemon_keeps_the_limits_of_a_narrow_path(scene):
         assert is_clamping(host)
         assert lost_sizes(direct(scene), "tcp") == {}
         assert lost_sizes(direct(scene), "udp", learning=True, sizes=LARGE) == {}
+
+
+def test_the_rules_and_routes_of_a_narrow_path_are_repaired(scene):
+    def entries():
+        rules = host.run("sh", "-c", "ip rule; ip -6 rule").stdout.splitlines()
+        return sorted(rules), tunnel_mtus(host), sorted(limiting_routes(host))
+
+    host = scene.lab.hosts[0]
+    with narrow(scene, ROOMY, fragments=False):
+        before = entries()
+        for flush in (
+            "rule flush priority 53",
+            f"route flush table all metric {LIMIT_METRIC}",
+            f"route flush table {FIRST_TUNNEL_TABLE + 4789}",
+        ):
+            host.run("sh", "-c", f"ip -4 {flush}; ip -6 {flush}")
+            wait_for(f"the repair after {flush}", NOTICED_S, lambda: entries() == before)
+        assert lost_sizes(direct(scene), "tcp") == {}
+        assert lost_sizes(direct(scene), "udp", learning=True, sizes=LARGE) == {}

@@ -61,13 +61,13 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
     host, other = World(2).hosts
     written = []
     host.kernel.tunnel_routes = SimpleNamespace(
-        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, *__: written.append(mtus)
+        learned=lambda *_: {}, copies=lambda _, mtus: written.append(mtus) or []
     )
     host.kernel.second_pass = lambda *_: None
     host.node.paths[other.me] = Path(other.me, 1400, 1500)
     blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host, Served())
     await paths.look()
-    assert (written, paths.ruleset.wanted()) == ([{}], {})
+    assert (written, paths.ruleset.wanted()) == ([], {})
     host.networks_in_use = lambda: {blue.id}
     await paths.look()
     assert written[-1] == {host.hosts[other.me].vtep: 1400}
@@ -91,7 +91,7 @@ async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at
     host, server, far = World(3).hosts
     written, public = [], bytes((203, 0, 113, 7))
     host.kernel.tunnel_routes = SimpleNamespace(
-        learned=lambda *_: {}, limit=lambda *_: None, ensure=lambda _, mtus, *__: written.append(mtus)
+        learned=lambda *_: {}, copies=lambda _, mtus: written.append(mtus) or []
     )
     host.kernel.second_pass = lambda *_: None
     blue = await create_network(host, NetworkRequest("blue", options={"encrypted": "yes"}))
