@@ -149,6 +149,9 @@ OTHERS = {
     "ip route add 203.0.113.5/32 dev {bridge} proto 109": [("route", BRIDGE, False)],
     "ip route del 203.0.113.4/32": [("route", BRIDGE, True)],
     "ip route del 2001:db8:4::4/128": [("route", BRIDGE, True)],
+    "ip -4 route flush dev {bridge}": [("route", BRIDGE, True)],
+    "ip -6 route flush dev {bridge}": [("route", BRIDGE, True)],
+    "ip rule add priority 53 lookup 7": [("route", "", False)],
     "bridge fdb add 02:00:00:00:00:78 dev {vxlan} dst 192.0.2.9 self dynamic": [("fdb", VXLAN, False)],
     "nft flush table inet meshd": [("firewall", "", False)],
     "nft add element inet meshd m_members4 {{ 192.0.2.7 }}": [("firewall", "", False)],
@@ -205,6 +208,7 @@ def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(hos
 
 
 NOISE = [
+    "ip rule add priority 100 lookup 7",
     "ip neigh add 10.5.5.5 lladdr 02:00:00:00:00:77 dev x1 nud permanent",
     "bridge fdb add 02:00:00:00:00:78 dev x0 master static",
     "nft add table inet other",
@@ -229,7 +233,9 @@ def test_what_does_not_concern_us_is_not_told(host, line):
     if "nat input" in line:
         host.run("nft", "add", "table", "inet", "nat")
     found = observe(host, lambda: host.run(*line.format(bridge=BRIDGE, peer=PEER).split()))
-    assert [event for event in found if names.is_ours(event.name) or event.what == "firewall"] == []
+    assert [
+        event for event in found if names.is_ours(event.name) or event.what in ("firewall", "route")
+    ] == []
     assert {event.what for event in found} <= {"link"}
 
 
