@@ -13,7 +13,7 @@ from meshd.kernel.rows import hostroutes
 from meshd.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTPROT_KERNEL
 from meshd.plan.objects import Addr, Route
 
-_LOOKUP = hostroutes.RTM_F_FIB_MATCH | 0x1000  # RTM_F_LOOKUP_TABLE: otherwise IPv4 always reports "main"
+RTM_F_LOOKUP_TABLE = 0x1000  # without this flag, an IPv4 lookup always names the main table; IPv6 refuses it
 _IPV6_METRIC = 256  # IP6_RT_PRIO_ADDRCONF
 
 
@@ -45,7 +45,8 @@ def restore(link: netlink.Netlink, routes: Iterable[Route]) -> list[Route]:
 def _lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
     """Return an address's subnet route, and a request for the route to an ordinary address in that subnet."""
     subnet = ipaddress.ip_network((addr.ip, addr.prefix), strict=False)
-    body = hostroutes.header(frames.family(addr.ip), subnet.max_prefixlen, flags=_LOOKUP)
+    flags = hostroutes.RTM_F_FIB_MATCH | (RTM_F_LOOKUP_TABLE if subnet.version == 4 else 0)
+    body = hostroutes.header(frames.family(addr.ip), subnet.max_prefixlen, flags=flags)
     body += frames.attribute(RTA_DST, subnet[-2].packed) + frames.u32(RTA_OIF, index)
     route = Route(addr.dev, subnet.network_address.packed, addr.ip, addr.prefix)
     return route, frames.request(hostroutes.RTM_GETROUTE, 0, body)
