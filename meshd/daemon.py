@@ -37,7 +37,7 @@ from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
 from meshd.model import HostFacts
 from meshd.networks.ensure import ensure_bridge
-from meshd.policy import handover, ledger
+from meshd.policy import ledger
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Job
 from meshd.runtime.notify import notify, notify_reliably
@@ -188,9 +188,8 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
                 await undo()
             await cluster.reconciler.remove_rulesets()
         else:
-            await handover.at_stop(
-                cluster.reconciler, features.policy.enforcer, features.policy.ledger, features.policy.handover
-            )
+            for prepare in cluster.hooks.on_stop:
+                await prepare()
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 

@@ -14,7 +14,7 @@ plan/firewall.py may have changed a reply's source.
 
 ``from_node``: the node's packets enter the bridge through its own port. They come from the node's processes,
 which may always call its pods, or were judged when the node routed them. The chain runs after meshd's own
-policy, which resets the priority. ``unmark`` is for services/ports/hostaccess.py, which needs a plain mark.
+policy, which resets the priority. ``unmark`` clears the bits from the packet's first pass.
 
 ``input``: judges pods' calls to their node. A DNS query that meshd has redirected to its name server is
 judged by the address that the pod asked.
@@ -23,14 +23,14 @@ judged by the address that the pod asked.
 numbered *class* (map ``who``), so one pod's change is one set element. The packet's priority holds it.
 """
 
-from meshd.plan import barrier, names
+from meshd.plan import barrier, marks, names
 from meshd.plan.claims import FROM_NODE, UPLINK_LABEL
 from meshd.plan.elements import PROTOCOLS, SetSpec
 from meshd.policy.chains import BLOCK_PORTS, DENIED_MAX, DENIED_S
 from meshd.policy.words import ADDRESSES, CLASS, IN, NUMBER, OUT, PORT, PROTOCOL, render, words
 
 WAYS = {"ingress": IN, "egress": OUT}
-_UNMARKED = 0xFFFF_FFFF ^ barrier.POD_IN ^ barrier.POD_OUT
+_UNMARKED = 0xFFFF_FFFF ^ marks.POD_IN ^ marks.POD_OUT
 _DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 
 
@@ -82,19 +82,19 @@ _BRIDGE = f"""
 
 	chain m_bridged {{
 		type filter hook forward priority 10; policy accept;
-		meta mark & {barrier.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
-		meta mark & {barrier.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
+		meta mark & {marks.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
+		meta mark & {marks.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
 	}}
 
 	chain m_routed {{
 		type filter hook input priority 10; policy accept;
-		meta mark & {barrier.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
+		meta mark & {marks.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
 	}}
 
 	chain m_delivered {{
 		type filter hook output priority 10; policy accept;
-		oifname "{names.VXLAN}*" meta mark set meta mark | {barrier.POD_OUT}
-		meta mark & {barrier.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
+		oifname "{names.VXLAN}*" meta mark set meta mark | {marks.POD_OUT}
+		meta mark & {marks.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
 	}}
 
 	chain m_unjudged {{
@@ -107,9 +107,9 @@ _BRIDGE = f"""
 _INET = f"""
 	chain m_sent {{
 		type filter hook prerouting priority 210; policy accept;
-		ip saddr @m_isolated_out4 meta mark set meta mark | {barrier.POD_OUT}
-		ip6 saddr @m_isolated_out6 meta mark set meta mark | {barrier.POD_OUT}
-		ct label {UPLINK_LABEL} ct direction reply meta mark set meta mark | {barrier.POD_OUT}
+		ip saddr @m_isolated_out4 meta mark set meta mark | {marks.POD_OUT}
+		ip6 saddr @m_isolated_out6 meta mark set meta mark | {marks.POD_OUT}
+		ct label {UPLINK_LABEL} ct direction reply meta mark set meta mark | {marks.POD_OUT}
 	}}
 
 	chain m_forward {{
@@ -137,8 +137,8 @@ _INET = f"""
 	}}
 
 	chain m_mark {{
-		ip daddr @m_isolated_in4 meta mark set meta mark | {barrier.POD_IN}
-		ip6 daddr @m_isolated_in6 meta mark set meta mark | {barrier.POD_IN}
+		ip daddr @m_isolated_in4 meta mark set meta mark | {marks.POD_IN}
+		ip6 daddr @m_isolated_in6 meta mark set meta mark | {marks.POD_IN}
 	}}
 """
 

@@ -18,20 +18,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from meshd.plan.elements import Element, SetSpec, key_fields
+from meshd.plan.marks import JUDGED_IN, JUDGED_OUT, POD_IN, POD_OUT
 from meshd.plan.objects import Link
-
-JUDGED_IN, JUDGED_OUT = 0x10000000, 0x20000000
-"""The bits of the packet mark that say that the rules have seen a packet to, or from, an isolated endpoint.
-
-A veth clears the mark, so a container can neither set nor see them.
-"""
-
-POD_IN, POD_OUT = 0x02000000, 0x04000000
-"""The same for the rules of Kubernetes NetworkPolicy."""
-
-POD_REPLY = 0x00800000
-"""The bit that vouches for a reply to a pod, or has a pod's own packet refused (policy/kubeproxy.py)."""
-
 
 SETS = {
     "barred_in": SetSpec("bridge", ("ifname",)),  # bridge port

@@ -116,7 +116,7 @@ FIRST_QUERY_LABEL = 0x5300_0000  # XOR a veth's ifindex: the DNS queries from th
 # TTLs that label a packet which has a host's own source address. Unlike a mark, they reach other hosts.
 
 OWN_CALL_TTL = 58  # a pod's call to itself through a Kubernetes Service
-MASQUERADED_TTLS = range(59, 61)  # a masqueraded client; the backend's host may route its packets once more
+MASQUERADED_TTL = 59  # a client that has been masqueraded
 
 # Ports. Those with a setting are in config.py, and the name server's in names.py.
 

@@ -27,6 +27,7 @@ one. The VXLAN device's error does not help a process that sends UDP to a publis
 from meshd.config import MTU_MIN_V6
 from meshd.plan import names
 from meshd.plan.elements import MSS, Elements, SetSpec
+from meshd.plan.marks import SECOND_PASS, STAYS_BRIDGED, clearing, setting
 from meshd.plan.rulesets import Ruleset
 from meshd.state.pathcheck import Limit
 
@@ -34,25 +35,22 @@ HEADER_BYTES = {4: 40, 6: 60}  # the IP and TCP headers without options, by IP v
 
 OVERSIZED = "oversized"  # the NFLOG prefix of the packets that need an ICMP error from the daemon
 
-SECOND_PASS, SECOND_PASS_MASK = 0x0050_0000, 0x0070_0000
-"""The packet mark of a frame between its two passes through the bridge."""
-STAYS_BRIDGED = 0x0060_0000
-"""The mark of an IPv4 fragment that services must not have the host route (hosts/pathlimits.py says why).
-
-Conntrack may then see only the replies, which it accepts for UDP.
-"""
-_OTHER_BITS = ~SECOND_PASS_MASK & 0xFFFF_FFFF
-
+# Services must not have the host route an IPv4 fragment (hosts/pathlimits.py says why), so it has the mark
+# STAYS_BRIDGED while it passes their chain. Conntrack may then see only the replies, which is fine for UDP.
 # nft 1.0.6 lists the source and destination MAC in these rules as raw fields. The sets must have that type,
 # or a saved ruleset would not load. The bridge would answer a neighbour solicitation in the second pass.
 _CHAINS = f"""\
 	chain m_received {{
 		type filter hook prerouting priority filter; policy accept;
-		ip frag-off & 0x3fff != 0 ip protocol udp ether daddr @m_limited \
-meta mark set meta mark & {_OTHER_BITS:#x} | {STAYS_BRIDGED:#x}
+		ip frag-off & 0x3fff != 0 ip protocol udp ether daddr @m_limited {setting(STAYS_BRIDGED)}
 		iifname != "{names.VXLAN}*" accept
 		tcp flags syn / syn,rst goto m_from_peer
 		meta pkttype host meta l4proto {{ icmp, ipv6-icmp }} meta pkttype set other
+	}}
+
+	chain m_after_services {{
+		type filter hook prerouting priority filter + 11; policy accept;
+		ip frag-off & 0x3fff != 0 ether daddr @m_limited {clearing(STAYS_BRIDGED)}
 	}}
 
 	chain m_from_peer {{
@@ -63,13 +61,13 @@ meta mark set meta mark & {_OTHER_BITS:#x} | {STAYS_BRIDGED:#x}
 	chain m_sent {{
 		type filter hook postrouting priority filter; policy accept;
 		oifname != "{names.VXLAN}*" accept
-		meta mark & {SECOND_PASS_MASK:#x} == {SECOND_PASS:#x} goto m_second_pass
+		meta mark & {SECOND_PASS:#x} == {SECOND_PASS:#x} goto m_second_pass
 		tcp flags syn / syn,rst jump m_to_peer
 		ip protocol tcp meta skuid >= 0 accept
 		meta protocol ip meta skuid >= 0 goto m_second_pass
 		meta protocol arp accept
 		icmpv6 type nd-neighbor-solicit accept
-		ether daddr @m_limited meta mark set meta mark & {_OTHER_BITS:#x} | {SECOND_PASS:#x}
+		ether daddr @m_limited {setting(SECOND_PASS)}
 	}}
 
 	chain m_to_peer {{
@@ -78,7 +76,7 @@ meta mark set meta mark & {_OTHER_BITS:#x} | {STAYS_BRIDGED:#x}
 	}}
 
 	chain m_second_pass {{
-		meta mark set meta mark & {_OTHER_BITS:#x}
+		{clearing(SECOND_PASS)}
 		ip frag-off & 0x5fff == 0 goto m_unanswered4
 		ip frag-off 0x6000 goto m_unanswered4
 		ip6 nexthdr ipv6-frag frag frag-off 0 goto m_unanswered6

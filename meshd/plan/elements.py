@@ -118,6 +118,7 @@ SETS: dict[str, SetSpec] = {
     "same": SetSpec("inet", ("ifname", "ifname")),
     "apart": SetSpec("inet", ("ifname", "ifname")),
     "nodes": SetSpec("inet", ("ifname",)),
+    "pod_bridges": SetSpec("inet", ("ifname",)),
     "unmasqueraded": SetSpec("inet", ("ifname",)),
     "selves4": SetSpec("inet", ("ipv4_addr", "ipv4_addr")),
     "selves6": SetSpec("inet", ("ipv6_addr", "ipv6_addr")),

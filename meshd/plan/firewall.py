@@ -47,7 +47,7 @@ created last would win.
 
 ``postrouting``: a container that reaches a published port on its own network through the host's address is
 masqueraded. Otherwise the reply would go to it directly, untranslated. With br_netfilter, the bridge
-translates the reply and the container keeps its address.
+translates the reply and the container keeps its address. clientaddress.py deals with other programs' NAT.
 
 On a Kubernetes network, ``postrouting`` also sees the packets that kube-proxy has translated, which leave
 through the host's own device. With br_netfilter they keep the pod's address, because the bridge can translate
@@ -96,7 +96,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from meshd import config
 from meshd.model import Endpoint, Network, text_ip
-from meshd.plan import linklocal, names
+from meshd.plan import clientaddress, linklocal, marks, names
 from meshd.plan.claims import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
 from meshd.plan.elements import (
     FIELD_BYTES,
@@ -126,6 +126,8 @@ _PORT = struct.Struct("!H2x")
 For a range of ports, the preceding fields then have to be packed only once.
 """
 
+# The policy's mark bits that a packet still has when it leaves its network. UNMARK clears them.
+_SENDER_BITS = marks.JUDGED_OUT | marks.POD_OUT
 _USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
 _BRIDGES = f'"{names.BRIDGE}*"'
 _ANYBODYS = f"iifname {_BRIDGES}"
@@ -162,6 +164,7 @@ _INET = """\
 		iifname @m_internal drop
 		oifname @m_internal drop
 		oifname @m_bridges goto m_inward
+		meta mark & SENDER_BITS != 0x00000000 oifname != "BRIDGES*" UNMARK
 		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
 		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
 	}
@@ -196,6 +199,7 @@ _INET = """\
 	}
 
 	chain m_containers {
+		UNMARK
 		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
 		iifname @m_internal goto m_closed
 		ip daddr NAME_SERVER4 goto m_closed
@@ -216,6 +220,7 @@ _INET = """\
 	}
 
 	chain m_vxlan {
+		meta mark & VOUCHING_BITS != 0x00000000 @th,96,24 @m_vnis UNVOUCH
 		iif "lo" meta priority PATH_PROBE accept
 		iif "lo" goto m_stranger
 		ip saddr @m_members4 accept
@@ -236,6 +241,7 @@ _INET = """\
 
 	chain m_uplink {
 		type filter hook prerouting priority 200; policy accept;
+		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch
 		ct status dnat goto m_translated
 	}
 
@@ -249,6 +255,7 @@ ip6 saddr set ct original ip6 daddr
 
 	chain m_uplink_errors {
 		type filter hook output priority -110; policy accept;
+		meta mark & SENDER_BITS != 0x00000000 udp dport VXLAN_PORT @th,96,24 @m_vnis UNMARK
 		ct state related ct direction original ct label UPLINK_LABEL goto m_from_client
 	}
 
@@ -293,6 +300,7 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 
 	chain m_leaving {
 		type filter hook postrouting priority srcnat + 10; policy accept;
+		oifname "BRIDGES*" jump m_entering
 		udp dport VXLAN_PORT goto m_tunnelled
 		tcp flags == rst ct state invalid fib saddr type local drop
 		iifname != "BRIDGES*" accept
@@ -443,6 +451,10 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "VXLAN_PORT": str(vxlan_port),
         "BRIDGES": names.BRIDGE,
         "UPLINK_LABEL": str(UPLINK_LABEL),
+        "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
+        "UNVOUCH": marks.clearing(clientaddress.VOUCHING_BITS),
+        "SENDER_BITS": f"{_SENDER_BITS:#010x}",
+        "UNMARK": marks.clearing(_SENDER_BITS),
         "FEED_PORT": str(names.FEED_PORT),
         "FEED_LABEL": str(FEED_LABEL),
         "TUNNEL": names.TUNNEL,
@@ -458,7 +470,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     }
     inet, bridge, ip6 = (
         functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
-        for rules in (_INET, f"{_BRIDGE}\n{linklocal.RULES}", _IP6)
+        for rules in (f"{_INET}\n{clientaddress.RULES}", f"{_BRIDGE}\n{linklocal.RULES}", _IP6)
     )
     table = names.table(vxlan_port)
     return "\n".join(
@@ -502,7 +514,8 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
 def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
     """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
     sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
-    return {element(name, host_device.encode()): b"" for name in sets}
+    bridge = element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
+    return dict.fromkeys([bridge, *(element(name, host_device.encode()) for name in sets)], b"")
 
 
 def closed_elements(links: Iterable[Link]) -> Elements:

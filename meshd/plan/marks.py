@@ -42,7 +42,8 @@ FIELDS = (
     Field(
         "own packet",
         OWN,
-        "Lets health checks and replies to forwarded clients pass a firewall that denies outgoing traffic.",
+        "Lets health checks and replies to forwarded clients pass a firewall that denies outgoing traffic. "
+        "It also accompanies the host-access bit.",
     ),
 )
 ALL = sum(field.mask for field in FIELDS)
@@ -52,9 +53,12 @@ SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge 
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
 ENTERED = RETURN  # a packet between the chains of policy/handover.py
 
-EARLIER_POD_REPLY = 0x0080_0000
-"""POD_REPLY in release 0.2.1559. An upgrade or a rollback replaces the tables one at a time, so a packet that
-is about to be refused gets both bits. It is refused before other firewalls see it (policy/kubeproxy.py)."""
+POD_VERDICT = 0x0080_0000
+"""Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.
+
+No IP firewall sees it: the packet enters the pod, or is refused first (policy/kubeproxy.py). Changing the bit
+would make an upgrade replace that table, which forgets the flows that begin meanwhile.
+"""
 
 
 def setting(bits: int) -> str:

@@ -33,24 +33,6 @@ DOCKER_RESOLVER = "127.0.0.11"
 """The address of Docker's embedded DNS server in each container."""
 
 
-OWN_MARKS = range(0x1000, 0x4000)
-"""The marks of the packets that this host sends into a network for services: health checks, and replies to
-clients that another host forwards. A firewall that denies outgoing traffic gets accept rules for them."""
-
-RETURN_MARK, RETURN_MASK = 0x0800_0000, 0x0800_FFFF
-"""The packet marks of requests that other hosts forward to a local backend (services/returnpath.py).
-
-The low 16 bits stand for the network. The mask ignores the bits that other programs usually add.
-"""
-
-ACCESS_MARKS, ACCESS_BITS = (0x8000_0000, 0x8100_0000, 0x8800_0000, 0x8900_0000), 0x8900_0000
-"""The packet marks that stand for a --host-access network's bridge (services/ports/hostaccess.py).
-
-They avoid the bits of barrier.py, because a packet keeps its mark if nftables is flushed while it has one.
-"""
-ACCESS_MASK = ACCESS_BITS | 0x1FFF  # tells these marks from other programs', but ignores kube-proxy's bits
-
-
 BRIDGE = "mo"
 ANY_BRIDGE = BRIDGE + "?" * NAME_HEX
 """A made-up bridge name, to test whether other firewalls' rules would match a future bridge of ours."""

@@ -40,7 +40,7 @@ broadcast addresses are looked up only here, so that they cost other packets not
 from string import Template
 
 from meshd.model import text_mac
-from meshd.plan import barrier, names
+from meshd.plan import barrier, marks, names
 from meshd.plan.claims import ACCEPTED_OUT, DEFERRED, REFUSED
 from meshd.plan.elements import SetSpec
 from meshd.plan.served import SERVICES_MAC
@@ -332,8 +332,8 @@ def _bridge_chains() -> str:
         refused=REFUSED,
         deferred=DEFERRED,
         overflow=OVERFLOW,
-        judged_in=barrier.JUDGED_IN,
-        judged_out=barrier.JUDGED_OUT,
+        judged_in=marks.JUDGED_IN,
+        judged_out=marks.JUDGED_OUT,
         accepted_out=ACCEPTED_OUT,
     )
     for version in VERSIONS:

@@ -34,7 +34,6 @@ from meshd.policy.selectors import (
     prefix_of,
 )
 from meshd.state.internet import NOT_PUBLIC
-from meshd.state.networks.kubernetes import is_kubernetes
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -150,7 +149,6 @@ class NetworkElements:
         # ends or rule, so that their nftables set elements can be removed with it.
         self._openings: Index[Side | PeerClass | Permit, Opening] = Index()
         self._hosts: Set[bytes] = frozenset()
-        self._has_pods = False
         self._resolved: dict[tuple[str, bytes], Resolved] = {}  # by (bridge port, remote address)
         self._stale_resolved: set[tuple[str, bytes]] = set()
         self._stale_peers: set[Hashable] = set()
@@ -169,7 +167,6 @@ class NetworkElements:
         if subnets == self._subnets:
             return False
         self._subnets, self._stale_ranges = subnets, True
-        self._has_pods = network is not None and is_kubernetes(network)
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
         self.put_peer(HOST, [Peer(Role.HOST, each.packed) for each in gateways])
         return True
@@ -286,6 +283,8 @@ class NetworkElements:
             # A service's class also includes "*" and CIDRs, as the shared classes cannot translate its ports.
             else:
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
+            if peer.role is Role.HOST:
+                wanted[self._ruleset.key(f"nodes{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
             if selectors:
@@ -330,7 +329,7 @@ class NetworkElements:
                 name, own = f"ranges{peers.version}", (subnet[0].packed, subnet[-1].packed)
                 key = self._ruleset.key(name, own, (first, last))
                 wanted[key] = self._ruleset.value(name, self._number_of[peers])
-                if self._has_pods and not any(first):  # the address 0 stands for a NodePort's clients
+                if not any(first):  # the address 0 stands for a masqueraded client
                     anybody = first, b"\xff" * len(first)
                     wanted[self._ruleset.key(f"strangers{peers.version}", own, anybody)] = wanted[key]
         self._ruleset.put((self._id, OUTSIDE), wanted)

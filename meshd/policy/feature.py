@@ -20,7 +20,7 @@ from meshd.policy.context import PolicyContext
 from meshd.policy.domains import DomainRules
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Enforcer
-from meshd.policy.handover import Handover
+from meshd.policy.handover import Handover, at_stop
 from meshd.policy.kubeproxy import KubeProxy
 from meshd.policy.ledger import Ledger
 from meshd.policy.others import OtherPolicy
@@ -71,9 +71,7 @@ class PolicyFeature(Feature):
         self.enforcer = Enforcer(cluster, policies)
         self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
         self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules, other)
-        self.kube_proxy = KubeProxy(
-            cluster.me, policies, cluster.networks, cluster.endpoints, self.enforcer.tables
-        )
+        self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
         self.handover = Handover()
@@ -128,7 +126,10 @@ class PolicyFeature(Feature):
                 Kind.NETWORK: lambda change: self.kube_proxy.network_changed(change.key.id),
             },
         )
-        yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table])
+        yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table], on_stop=[self._hand_over])
+
+    async def _hand_over(self) -> None:
+        await at_stop(self.cluster.reconciler, self.enforcer, self.ledger, self.handover)
 
     async def _delete_handover_table(self) -> None:
         """As a task, this runs once the policy's own rules are in the kernel."""

@@ -12,15 +12,13 @@ priority. So without any policy rules, nothing is marked and the endpoints stay 
 from pathlib import Path
 from string import Template
 
-from meshd.plan import barrier, names
+from meshd.plan import barrier, marks, names
 from meshd.plan.claims import DEFERRED, HEALTH_CHECK, UNJUDGED
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.enforce import Enforcer
 from meshd.policy.ledger import Ledger
 from meshd.runtime.reconcile import Reconciler
-
-_ENTERED = 0x40000000  # this bit of the mark shows that the table already existed when the packet entered
 
 _RESOLVERS = {
     "resolvers4": SetSpec("bridge", ("ipv4_addr",)),
@@ -29,7 +27,8 @@ _RESOLVERS = {
 _PORTS = {"barred_in": "receivers", "barred_out": "senders"}  # the policy's sets, and their counterparts here
 _SETS = dict.fromkeys(_PORTS.values(), SetSpec("bridge", ("ifname",))) | _RESOLVERS
 
-# One chain runs just before the policy's rules, and one just after them.
+# One chain runs just before the policy's rules, and one just after them. The mark ENTERED shows that the
+# table already existed when the packet entered.
 _AROUND = Template("""
 	chain m_before_$hook {
 		type filter hook $hook priority $before; policy accept;
@@ -63,14 +62,14 @@ _ENTER = Template("""
 
 def _chains() -> str:
     words = {
-        "entered": _ENTERED,
-        "cleared": 0xFFFFFFFF ^ _ENTERED,
+        "entered": marks.ENTERED,
+        "cleared": 0xFFFFFFFF ^ marks.ENTERED,
         "unjudged": UNJUDGED,
         "deferred": DEFERRED,
     }
-    inbound = "oifname @m_receivers", -180, barrier.JUDGED_IN
+    inbound = "oifname @m_receivers", -180, marks.JUDGED_IN
     hooks = {  # the endpoints to match, the priority of the policy's chain, and the bit to set
-        "prerouting": ("iifname @m_senders", -220, barrier.JUDGED_OUT),
+        "prerouting": ("iifname @m_senders", -220, marks.JUDGED_OUT),
         "forward": inbound,
         "output": inbound,
     }

@@ -16,13 +16,21 @@ reply for a new flow. Replies are marked instead. They exist only if a request h
 ``forwarded``, ``ask_outside``, ``ask_own``: kube-proxy gives a NodePort's clients the address of the node
 that they call, so they would match the selector ``host``. That node sets a TTL by which the pod's node tells
 them apart, and judges them as an unknown outside address. Another TTL stands for a pod's call to itself.
+``ask_outside`` serves masqueraded clients on all other networks too (plan/clientaddress.py).
 """
 
 from collections.abc import Mapping
 
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
-from meshd.plan import barrier, names
-from meshd.plan.claims import DEFERRED, DEFERRED_TRACKED, DEFERRED_TRANSLATED, REFUSED
+from meshd.plan import marks, names
+from meshd.plan.claims import (
+    DEFERRED,
+    DEFERRED_TRACKED,
+    DEFERRED_TRANSLATED,
+    MASQUERADED_TTL,
+    OWN_CALL_TTL,
+    REFUSED,
+)
 from meshd.plan.elements import LEARNED_SIZE, SetSpec, for_ip
 from meshd.plan.rulesets import Ruleset
 from meshd.policy.records import Policies
@@ -44,13 +52,14 @@ from meshd.policy.words import (
 from meshd.state.endpoints import EndpointIndex
 from meshd.state.networks.kubernetes import is_kubernetes
 
-FLAG = barrier.POD_REPLY
-_OWN_CALL_TTL, _FORWARDED_TTL, _HARMLESS_TTL = 58, 59, 60
+FLAG = marks.POD_VERDICT
+_HARMLESS_TTL = 60
+_FIRST = -100_000  # the priority of the chains that refuse, before any rule that could overwrite the mark
 _UNTRANSLATED_S = 60
 
 POLICY_SETS = {
     "proxied": SetSpec(FAMILY, (PORT,)),  # the bridge ports of pods that are isolated for egress
-    # The addresses of all hosts on the pod networks.
+    # The addresses that the selector ``host`` matches.
     **{f"nodes{version}": SetSpec(FAMILY, (address,)) for version, address in ADDRESSES.items()},
     # Maps (the pod's subnet, any address) to the class of an outside client whose address is unknown.
     **{
@@ -66,7 +75,7 @@ _LATE = f"""
 	}}
 
 	chain m_late {{
-		meta mark set meta mark | {barrier.JUDGED_OUT}
+		meta mark set meta mark | {marks.JUDGED_OUT}
 		meta priority {DEFERRED_TRANSLATED} goto m_late_translated
 		meta priority {DEFERRED_TRACKED} goto m_late_tracked
 		jump m_out
@@ -114,7 +123,7 @@ SETS = {
     **{f"selves{version}": SetSpec("inet", (address, address)) for version, address in ADDRESSES.items()},
 }
 
-CHAINS = f"""
+_INET_CHAINS = f"""
 	chain m_prerouting {{
 		type filter hook prerouting priority dstnat + 8; policy accept;
 		meta priority {DEFERRED} iifname "{names.BRIDGE}*" jump m_deferred
@@ -126,36 +135,52 @@ CHAINS = f"""
 		ct status dnat ct direction original meta priority set {DEFERRED_TRANSLATED}
 	}}
 
+	chain m_refused {{
+		type filter hook forward priority {_FIRST}; policy accept;
+		meta mark & {FLAG} != 0 ct direction original iifname "{names.BRIDGE}*" reject
+	}}
+
 	chain m_forward {{
 		type filter hook forward priority filter + 15; policy accept;
-		meta mark & {FLAG} != 0 ct direction original iifname "{names.BRIDGE}*" reject
 		ct status dnat ct direction original oifname @m_devices goto m_forwarded
 	}}
 
 	chain m_input {{
-		type filter hook input priority filter - 5; policy accept;
+		type filter hook input priority {_FIRST}; policy accept;
 		meta mark & {FLAG} != 0 iifname "{names.BRIDGE}*" reject
 	}}
 
 	chain m_output {{
 		type filter hook output priority filter + 15; policy accept;
-		ip ttl {_OWN_CALL_TTL}-{_FORWARDED_TTL} ip daddr @m_pods4 ip ttl set {_HARMLESS_TTL}
-		ip6 hoplimit {_OWN_CALL_TTL}-{_FORWARDED_TTL} ip6 daddr @m_pods6 ip6 hoplimit set {_HARMLESS_TTL}
+		ip ttl {OWN_CALL_TTL}-{MASQUERADED_TTL} ip daddr @m_pods4 ip ttl set {_HARMLESS_TTL}
+		ip6 hoplimit {OWN_CALL_TTL}-{MASQUERADED_TTL} ip6 daddr @m_pods6 ip6 hoplimit set {_HARMLESS_TTL}
 		ct status dnat ct direction reply goto m_vouch
 	}}
 
 	chain m_vouch {{
-		ip daddr @m_pods4 meta mark set meta mark | {FLAG}
-		ip6 daddr @m_pods6 meta mark set meta mark | {FLAG}
+		ip daddr @m_pods4 {marks.setting(marks.POD_REPLY)}
+		ip6 daddr @m_pods6 {marks.setting(marks.POD_REPLY)}
 	}}
 
 	chain m_forwarded {{
-		ip saddr . ip daddr @m_selves4 ip ttl set {_OWN_CALL_TTL} accept
-		ip6 saddr . ip6 daddr @m_selves6 ip6 hoplimit set {_OWN_CALL_TTL} accept
-		ip ttl set {_FORWARDED_TTL}
-		ip6 hoplimit set {_FORWARDED_TTL}
+		ip saddr . ip daddr @m_selves4 ip ttl set {OWN_CALL_TTL} accept
+		ip6 saddr . ip6 daddr @m_selves6 ip6 hoplimit set {OWN_CALL_TTL} accept
+		ip ttl set {MASQUERADED_TTL}
+		ip6 hoplimit set {MASQUERADED_TTL}
 	}}
 """
+
+# These run just before the policy's own chains.
+_BRIDGE_CHAINS = "".join(
+    f"""
+	chain m_vouched_{hook} {{
+		type filter hook {hook} priority filter + 15; policy accept;
+		meta mark & {marks.POD_REPLY} != 0 oifname "{names.VETH}*" {marks.setting(FLAG)}
+	}}
+"""
+    for hook in ("forward", "output")
+)
+CHAINS = {"inet": _INET_CHAINS, FAMILY: _BRIDGE_CHAINS}
 
 
 def conditions(way: str, version: int) -> dict[str, str]:
@@ -163,8 +188,8 @@ def conditions(way: str, version: int) -> dict[str, str]:
     peer, ttl = words(way, version)["peer"], "ip ttl" if version == 4 else "ip6 hoplimit"
     return {
         "node": f"{peer} @m_nodes{version}",
-        "forwarded": f"{ttl} {_FORWARDED_TTL} {peer} @m_nodes{version}",
-        "hairpin": f'{ttl} {_OWN_CALL_TTL} {peer} @m_nodes{version} iifname != "{names.VXLAN}*"',
+        "forwarded": f"{ttl} {MASQUERADED_TTL} {peer} @m_nodes{version}",
+        "hairpin": f'{ttl} {OWN_CALL_TTL} {peer} @m_nodes{version} iifname != "{names.VXLAN}*"',
         "nobody": f"{peer} & {'0.0.0.0' if version == 4 else '::'}",
         "vouched": f"meta mark & {FLAG} != 0",
     }
@@ -182,7 +207,7 @@ def chains() -> str:
 
 
 class KubeProxy(Ruleset):
-    """The table ``inet meshd_kubeproxy``. It also puts the nodes' addresses into ``policy_tables``."""
+    """The tables ``meshd_kubeproxy``."""
 
     def __init__(
         self,
@@ -190,14 +215,12 @@ class KubeProxy(Ruleset):
         policies: Policies,
         networks: Mapping[NetworkId, Network],
         endpoints: EndpointIndex,
-        policy_tables: Ruleset,
     ) -> None:
-        super().__init__("kubeproxy", SETS, {"inet": CHAINS}, from_records=False)
+        super().__init__("kubeproxy", SETS, CHAINS, from_records=False)
         self._me = me
         self._policies = policies
         self._networks = networks
         self._endpoints = endpoints
-        self._policy_tables = policy_tables
         self._isolated: set[NetworkId] = set()  # the pod networks that have an isolation
         policies.listeners.append(lambda update: self.network_changed(update.network))
 
@@ -218,13 +241,11 @@ class KubeProxy(Ruleset):
             self._put(id_, self._endpoints.get(id_))
 
     def _put(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
-        own, nodes = [], []
-        if endpoint is not None and endpoint.network in self._isolated:
+        own = []
+        if endpoint is not None and endpoint.network in self._isolated and endpoint.host == self._me:
             if endpoint.ifname == names.host(endpoint.network):
-                nodes = [self._policy_tables.key(for_ip("nodes", ip), ip) for ip in endpoint.ips]
-                own = [self.key("devices", endpoint.ifname)] if endpoint.host == self._me else []
-            elif endpoint.host == self._me:
+                own.append(self.key("devices", endpoint.ifname))
+            else:
                 own += (self.key(for_ip("pods", ip), ip) for ip in endpoint.ips)
                 own += (self.key(for_ip("selves", ip), ip, ip) for ip in endpoint.ips)
         self.put(id_, dict.fromkeys(own, b""))
-        self._policy_tables.put(("node", id_), dict.fromkeys(nodes, b""))

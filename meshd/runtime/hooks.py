@@ -80,6 +80,8 @@ class Hooks:
 
     They need not remove the nftables tables in ``rulesets`` or the entries of ``routing``.
     """
+    on_stop: Sequence[Callable[[], Awaitable[None]]] = ()
+    """Functions that prepare the kernel for the next daemon, when this one stops without having left."""
     jobs: Sequence[Job] = ()
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
@@ -111,6 +113,7 @@ class Registry:
         self.tasks: list[Callable[[], Awaitable[None]]] = []
         self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
+        self.on_stop: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
@@ -128,6 +131,7 @@ class Registry:
         self.tasks += hooks.tasks
         self._hand_over += hooks.hand_over
         self.on_leave += hooks.on_leave
+        self.on_stop += hooks.on_stop
         self.jobs += hooks.jobs
         self.extend_view += hooks.extend_view
         self.networks_in_use += hooks.networks_in_use

@@ -37,7 +37,7 @@ class Balancer:
         self._endpoints = endpoints
         self.rules = rules.services(me, self._attaching)
         self.published = rules.published()
-        self.return_paths = ReturnPaths(self.published)
+        self.return_paths = ReturnPaths(self.published, networks)
         self.rulesets = (self.rules, self.published)
         self._internal_routes = RouteSet(internalroutes.owns)
         self.route_sets = (self._internal_routes, self.return_paths.routes)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from meshd.model import Endpoint, HostId, Network, NetworkId, Service
 from meshd.plan import names, portranges
-from meshd.plan.claims import ENTRY_ZONES
+from meshd.plan.claims import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
 from meshd.plan.elements import Elements, Value
 from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.rulesets import Ruleset
@@ -130,14 +130,16 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
     return found
 
 
-def zones(ids: Iterable[bytes], numbers: Sequence[int] = ENTRY_ZONES) -> dict[bytes, int]:
+def zones(
+    ids: Iterable[bytes], numbers: Sequence[int] = ENTRY_ZONES, reserved: Sequence[int] = ()
+) -> dict[bytes, int]:
     """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
     owners: dict[int, bytes] = {}
-    for id_ in sorted(ids)[: len(numbers)]:
+    for id_ in sorted(ids)[: len(numbers) - len(reserved)]:
         at = int.from_bytes(id_[-4:], "big")
-        while numbers[at % len(numbers)] in owners:
+        while (number := numbers[at % len(numbers)]) in owners or number in reserved:
             at += 1
-        owners[numbers[at % len(numbers)]] = id_
+        owners[number] = id_
     return {id_: number for number, id_ in owners.items()}
 
 
@@ -148,11 +150,13 @@ def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) 
     """
     in_rules: Elements = {}
     in_published: Elements = {}
-    for host, zone in zones(hosts).items():
+    for host, zone in zones(hosts, reserved=(DNS_ZONE, REFUSAL_ZONE)).items():
         mac = entry_mac(host)
         in_rules |= {rules.key(name, mac): b"" for name in ("watched", "entries")}
         in_rules[rules.key("marked", zone)] = mac
         for version in (4, 6):
             in_published[published.key(f"zones{version}", mac)] = published.value(f"zones{version}", zone)
-            in_published[published.key(f"marks{version}", zone)] = published.value(f"marks{version}", zone)
+            in_published[published.key(f"entries{version}", mac)] = b""
+            for name in (f"labels{version}", f"entry_marks{version}"):
+                in_published[published.key(name, zone)] = published.value(name, zone)
     return in_rules, in_published

@@ -17,7 +17,7 @@ from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.reports import PortsChanged
 from meshd.runtime.tables import Tables
-from meshd.services import backend_routes, drain, health, hostports, manage, pins, records
+from meshd.services import backend_routes, drain, handover, health, hostports, manage, pins, records
 from meshd.services.checker import Checker
 from meshd.services.context import ServiceContext
 from meshd.services.dataplane import DataPlane
@@ -167,7 +167,7 @@ class ServicesFeature(Feature):
         """Check and drain backends, and create the services that their labels declare."""
         cluster, table, checker, monitor = self.cluster, self.service_table, self.checker, self.monitor
         declarations, declared, projects = self.declarations, self.declared, self.projects
-        ports = PortWatch(cluster, table)
+        ports, returns = PortWatch(cluster, table), self.data_plane.balancer.return_paths
 
         def index_endpoint(change: Change) -> None:
             declarations.index(change)
@@ -200,6 +200,7 @@ class ServicesFeature(Feature):
             tasks=[checker.run, monitor.run],
             jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
             routing=[ports.host_access.routes],
+            on_stop=[partial(handover.at_stop, cluster, returns.routes, ports.host_access.routes)],
             rulesets=ports.rulesets,
             queries=[
                 drain.DRAIN.answered_by(

@@ -29,14 +29,19 @@ leads into the VXLAN device, where ``sending`` addresses the copy to the entry M
 an ip6 table, because the inet family lacks ``dup``. With --host-access the copy enters the
 bridge through the host's own port. It has lost the mark that lets an isolated backend's packets through the
 policy barrier, so ``from_own`` records again that the reply has been judged.
+
+The copy has its zone's number as its priority while it passes other programs' firewalls. After them, ``last``
+moves the number into the mark, which also survives the host's own port. Requests get the mark bit that
+returnpath.py needs, and get it again if a mangle rule has overwritten the mark, as wg-quick's does. A
+masqueraded client's TTL (plan/clientaddress.py) is raised, so that routing it here leaves it unchanged.
 """
 
 import functools
 import re
 
 from meshd.model import HostId, text_mac
-from meshd.plan import clamp, names
-from meshd.plan.claims import ACCEPTED_OUT, HEALTH_CHECK
+from meshd.plan import marks, names
+from meshd.plan.claims import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK, MASQUERADED_TTL
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
@@ -80,7 +85,7 @@ _BRIDGE = """\
 	}
 
 	chain m_to_watched {
-		meta mark & NARROW_BITS == STAYS_BRIDGED accept
+		meta mark & STAYS_BRIDGED != 0 accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ether daddr . IPV daddr @m_targetsV \
 ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host accept
@@ -88,7 +93,7 @@ ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host acc
 
 	chain m_routed {
 		type filter hook output priority filter; policy accept;
-		oifname "VXLANS*" meta mark & NARROW_BITS != SECOND_PASS goto m_sending
+		oifname "VXLANS*" meta mark & SECOND_PASS != SECOND_PASS goto m_sending
 	}
 
 	chain m_sending {
@@ -109,7 +114,7 @@ _INET = """\
 
 	chain m_output {
 		type nat hook output priority -110; policy accept;
-		meta priority HEALTH_CHECK meta mark set CHECK_MARK
+		meta priority HEALTH_CHECK meta mark set OWN_MARK
 		tcp flags & syn == 0 IPV saddr . tcp sport . IPV daddr . tcp dport @m_endedV goto m_ended
 		IPV daddr @m_from_hostV goto m_service
 		ip6 daddr ::1 accept
@@ -172,20 +177,31 @@ meta l4proto . ct original proto-dst @m_portsV goto m_called_port
 	chain m_called_port {
 		snat IPV to IPV saddr . IPV daddr map @m_self_sourcesV
 		iifname "BRIDGES*" snat IPV to IPV saddr
+		meta iifkind "bridge" accept
+		ct label CLIENT_LABEL snat IPV to IPV saddr
 	}
 """
 
 _PUBLISHED = """\
 	chain m_requests {
 		type filter hook prerouting priority raw - 1; policy accept;
-		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV \
-meta mark set iifname map @m_returnsV
+		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV MARK_REQUEST
 	}
 
 	chain m_replies {
 		type filter hook prerouting priority dstnat + 10; policy accept;
-		iifname "BRIDGES*" ct direction reply meta mark set ct original zone map @m_marksV \
+		iifname != "BRIDGES*" accept
+		ct original zone 0 accept
+		ct direction reply meta priority set ct original zone map @m_labelsV meta mark set OWN_MARK \
 dup to IPV saddr map @m_next_hopsV drop
+		meta mark & RETURN_MARK == 0 ether saddr @m_entriesV MARK_REQUEST
+		HOPS MASQUERADED_TTL ether saddr @m_entriesV HOPS set ONE_MORE
+	}
+
+	chain m_last {
+		type filter hook postrouting priority 100000; policy accept;
+		meta mark & BOTH_MARKS != 0 oifname "BRIDGES*" UNMARK ct state untracked \
+meta mark set meta priority map @m_entry_marksV meta priority set 0:0
 	}
 """
 
@@ -241,8 +257,10 @@ def published() -> Ruleset:
     for version, (family, ip) in _FAMILIES.items():
         # Maps the source MAC of a host that forwards clients here to that host's conntrack zone.
         sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))
-        sets[f"marks{version}"] = SetSpec(family, ("ct zone",), ("mark",))
-        sets[f"returns{version}"] = SetSpec(family, ("ifname",), ("mark",))  # see returnpath.py
+        sets[f"entries{version}"] = SetSpec(family, ("ether_addr",))  # the same MACs
+        # Both map a zone's number to itself, because nft cannot assign a value to a field of another type.
+        sets[f"labels{version}"] = SetSpec(family, ("ct zone",), ("classid",))
+        sets[f"entry_marks{version}"] = SetSpec(family, ("classid",), ("mark",))
         sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # backend's address -> service's address
     chains = {family: _render(_PUBLISHED, version) for version, (family, _) in _FAMILIES.items()}
     return Ruleset("published", sets, chains)
@@ -276,17 +294,24 @@ def _render(text: str, versions: str = "46") -> str:
             server = names.NAME_SERVERS[version == "6"]
             one = line.replace("NAME_SERVERV:", f"[{server}]:") if version == "6" else line
             one = one.replace("NAME_SERVERV", server)
+            one = one.replace("HOPS", "ip ttl" if version == "4" else "ip6 hoplimit")
             lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
     constants = {
         "ACCEPTED_OUT": ACCEPTED_OUT,
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
-        "NARROW_BITS": f"{clamp.SECOND_PASS_MASK:#x}",
-        "SECOND_PASS": f"{clamp.SECOND_PASS:#x}",
-        "STAYS_BRIDGED": f"{clamp.STAYS_BRIDGED:#x}",
+        "CLIENT_LABEL": str(CLIENT_LABEL),
+        "SECOND_PASS": f"{marks.SECOND_PASS:#x}",
+        "STAYS_BRIDGED": f"{marks.STAYS_BRIDGED:#x}",
         "VXLANS": names.VXLAN,
         "HEALTH_CHECK": HEALTH_CHECK,
-        "CHECK_MARK": f"{names.OWN_MARKS[0]:#x}",
+        "OWN_MARK": f"{marks.OWN:#x}",
+        "RETURN_MARK": f"{marks.RETURN:#x}",
+        "MARK_REQUEST": f"{marks.clearing(marks.ACCESS | marks.OWN)} | {marks.RETURN:#x}",
+        "MASQUERADED_TTL": str(MASQUERADED_TTL),
+        "ONE_MORE": str(MASQUERADED_TTL + 1),
+        "BOTH_MARKS": f"{marks.OWN | marks.RETURN:#x}",
+        "UNMARK": marks.clearing(marks.OWN | marks.RETURN),
         "SERVICES_MAC": text_mac(SERVICES_MAC),
     }
     return functools.reduce(

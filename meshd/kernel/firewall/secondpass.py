@@ -16,14 +16,14 @@ from meshd.model import NetworkId
 from meshd.plan import names
 from meshd.plan.barrier import Hook, Slot, match_mark
 from meshd.plan.claims import SECOND_PASS_PREFERENCE
-from meshd.plan.clamp import SECOND_PASS, SECOND_PASS_MASK
+from meshd.plan.marks import SECOND_PASS
 
 TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
 TC_ACT_STOLEN = 4
 _REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
 _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 
-_IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS_MASK)
+_IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS)
 
 
 def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from meshd.plan import names
+from meshd.plan import marks, names
 from meshd.plan.host import defaultdrop, verdicts
 from meshd.plan.host.defaultdrop import InsertionPoint, Rules
 from meshd.plan.host.remedies import SERVERS
@@ -17,7 +17,7 @@ from meshd.plan.host.verdicts import Part, Rule
 
 Hook = Literal["forward", "input", "output"]
 """On ``forward``, meshd accepts its bridges' packets. On ``input``, it accepts containers' DNS queries. On
-``output``, it accepts the packets that the host sends for services (names.OWN_MARKS)."""
+``output``, it accepts the packets that the host sends for services (marks.OWN)."""
 
 COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries|services)")
 """Matches the comments of the rules of all meshd clusters on this host."""
@@ -27,9 +27,9 @@ _DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _DOCKER_ISOLATION = "DOCKER-ISOLATION-STAGE-1"
 _ACCEPT: Part = {"accept": None}
 _DROP: Part = {"drop": None}
-# The masks and values that together match names.OWN_MARKS. Some versions of nft list a mask of leading ones
-# in another form, so the masks leave out the first four bits.
-_OWN_MARKS = ((0x0FFF_F000, 0x1000), (0x0FFF_E000, 0x2000))
+# The mask and value of marks.OWN. The wide mask keeps other programs' marks from matching. Some versions of
+# nft list a mask of leading ones in another form, so it leaves out the first four bits.
+_OWN_MARK = (0x0FFF_F000, marks.OWN)
 
 
 class Addition(NamedTuple):
@@ -57,10 +57,17 @@ def comment(hook: Hook, table: str) -> str:
     return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
 
 
-def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = "") -> Plan:
+def plan(
+    base: Mapping[str, Any],
+    rules: Rules,
+    devices: Sequence[str],
+    relay_device: str = "",
+    more_marks: Sequence[tuple[int, int]] = (),
+) -> Plan:
     """Return the rules that lift a base chain's default drop.
 
     ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
+    ``more_marks`` has the masks and values of further marks to accept on ``output``.
     """
     theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
     places = defaultdrop.insertion_points(base, theirs)
@@ -68,7 +75,7 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_de
         exceptions, accepts = [], list(_dns_accepts(base["family"]))
     elif base["hook"] == "output":
         exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
-        accepts = list(_own_packets())
+        accepts = list(_own_packets((_OWN_MARK, *more_marks)))
         places = [place for place in places if not place.shared]
     elif shared := [place.chain for place in places if place.shared]:
         return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
@@ -145,9 +152,9 @@ def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
             yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
 
 
-def _own_packets() -> Iterator[list[Part]]:
+def _own_packets(own_marks: Iterable[tuple[int, int]]) -> Iterator[list[Part]]:
     """Yield the accept rules for health checks, and for replies to clients that another host forwards."""
-    for mask, value in _OWN_MARKS:
+    for mask, value in own_marks:
         marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
         yield [_interface("oifname", BRIDGES), marked, _ACCEPT]
 

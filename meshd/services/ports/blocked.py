@@ -11,7 +11,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.kernel.firewall import foreign
 from meshd.kernel.host.uplinks import Uplink
-from meshd.plan import names
+from meshd.plan import marks, names
 from meshd.plan.host import refusals, remedies, verdicts
 from meshd.plan.objects import Chain
 from meshd.services.ports import flows
@@ -116,7 +116,7 @@ def _reverse_path(flow: Flow, probe: Probe, chain: Chain) -> _Block:
         listed = ["-i", probe.uplink, "-m", "conntrack", "--ctstate", "DNAT"]
         command = _accept(chain, listed, f'iifname "{probe.uplink}" ct status dnat')
     else:
-        bit = f"{names.RETURN_MARK:#x}"
+        bit = f"{marks.RETURN:#x}"
         listed = ["-i", f"{names.BRIDGE}+", "-m", "mark", "--mark", f"{bit}/{bit}"]
         command = _accept(chain, listed, f'iifname "{names.BRIDGE}*" meta mark & {bit} != 0')
     return _Block(f"the reverse-path filter in chain {chain}", traffic, [command])

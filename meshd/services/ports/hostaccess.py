@@ -3,7 +3,8 @@
 Containers' packets arrive on the network's bridge, but the host's route to them uses its own device on that
 network. A strict rule, such as firewalld's default for IPv6, would drop them all. So they carry a mark while
 they pass the prerouting hook, and a routing rule sends lookups with that mark to the bridge, as for forwarded
-clients (services/returnpath.py). The mark is cleared before the packet itself is routed.
+clients (services/returnpath.py). The mark is cleared before the packet itself is routed. It is set a second
+time after the mangle chains, because some of those overwrite the mark.
 
 Only two kinds of packets are marked: those from the subnets of such networks, and untracked ones. The host
 has routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
@@ -13,49 +14,52 @@ helps where the kernel finds the source in the routing table ``local``: on an en
 host's own address under br_netfilter. blocked.py reports those cases.
 """
 
-import itertools
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator
 
 from meshd.kernel.firewall import foreign
 from meshd.kernel.host import brnetfilter
 from meshd.model import NetworkId
-from meshd.plan import barrier, clamp, names
+from meshd.plan import marks, names
+from meshd.plan.claims import ACCESS_TABLES
 from meshd.plan.elements import Elements, SetSpec
 from meshd.plan.host import verdicts
-from meshd.plan.names import ACCESS_BITS, ACCESS_MARKS
-from meshd.plan.routing import RouteSet
+from meshd.plan.routing import Entry, RouteSet, RoutingRule
 from meshd.plan.rulesets import Ruleset
 from meshd.runtime.cluster import Cluster
 from meshd.services.elements import family, zones
 from meshd.services.ports.flows import Flow, TrafficKind
-from meshd.services.returnpath import routes_back
+from meshd.services.returnpath import route_into, subnets
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.kubernetes import is_kubernetes
 
 _SETS = {
     "bridges": SetSpec("inet", ("ifname",)),
     "devices": SetSpec("inet", ("fib saddr oifname",)),  # the host's own devices on the networks
-    "marks": SetSpec("inet", ("ifname", "mark"), ("mark",)),  # adds a bridge's bits to a mark
 }
-# The marks that meshd's other rules may have given a packet by then.
-_EARLIER_MARKS = [
-    *map(sum, itertools.product((0, barrier.JUDGED_OUT), (0, barrier.POD_REPLY), (0, clamp.STAYS_BRIDGED)))
-]
+# ACCESS alone says that the packet's source is on the network. With RETURN, its destination is.
+_BOTH = marks.ACCESS | marks.RETURN
+# OWN keeps the routing rules of release 0.2.1559 from matching during an upgrade.
+_MARK = marks.ACCESS | marks.OWN
 _CHAINS = f"""\
 	chain m_before {{
 		type filter hook prerouting priority raw - 2; policy accept;
 		iifname @m_bridges goto m_mark
 	}}
 
+	chain m_after_mangle {{
+		type filter hook prerouting priority mangle + 10; policy accept;
+		meta mark & {_BOTH:#x} == 0 iifname @m_bridges goto m_mark
+	}}
+
 	chain m_mark {{
-		ct state untracked meta mark set iifname . meta mark map @m_marks accept
-		fib saddr oifname @m_devices meta mark set iifname . meta mark map @m_marks
+		ct state untracked fib daddr oifname @m_devices {marks.setting(_MARK | marks.RETURN)} accept
+		fib saddr oifname @m_devices {marks.setting(_MARK)}
 	}}
 
 	chain m_after {{
 		type filter hook prerouting priority 199; policy accept;
-		meta mark & {ACCESS_MARKS[0]:#x} != 0 iifname @m_bridges \
-meta mark set meta mark & {0xFFFF_FFFF ^ ACCESS_BITS:#x}
+		meta mark & {marks.ACCESS:#x} != 0 iifname @m_bridges {marks.clearing(_MARK)} \
+ct state untracked {marks.clearing(marks.RETURN)}
 	}}
 """
 
@@ -72,14 +76,15 @@ class HostAccess:
         self._cluster = cluster
         self.ruleset = ruleset()
         self.routes = RouteSet(
-            lambda entry: entry.table in ACCESS_MARKS, needed_by=[self.ruleset], from_records=False
+            lambda entry: bool(entry.table & marks.ACCESS), needed_by=[self.ruleset], from_records=False
         )
         self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
-        self._marks: dict[NetworkId, int] = {}
+        self._marked: set[NetworkId] = set()
+        self._routed: set[Entry] | None = None
 
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
-        if self._needed and self._wanted() != self._marks:
+        if self._needed and self._wanted() != self._marked:
             self._cluster.tasks.background(self._update)
 
     async def check(self) -> None:
@@ -98,7 +103,7 @@ class HostAccess:
             always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
             for version in versions:
                 flow = Flow(TrafficKind.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
-                yield flow._replace(marked=id_ in self._marks and self.ruleset.error is None)
+                yield flow._replace(marked=id_ in self._marked and self.ruleset.error is None)
                 if always_filtered or brnetfilter.is_on(version):
                     yield flow._replace(way=TrafficKind.FROM_HOST)
 
@@ -112,30 +117,31 @@ class HostAccess:
             if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
         }
 
-    def _wanted(self) -> dict[NetworkId, int]:
-        plain = {id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_])}
-        return assign_marks(self._marks, plain) if self._needed else {}
+    def _wanted(self) -> set[NetworkId]:
+        plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
+        return {*plain} if self._needed else set()
 
     async def _update(self) -> None:
-        rules, before, marks = self.ruleset, self._marks, self._wanted()
+        rules, before, self._marked = self.ruleset, self._marked, self._wanted()
         found: Elements = {}
-        for id_, mark in marks.items():
-            bridge = names.bridge(id_)
-            found |= {rules.key("bridges", bridge): b"", rules.key("devices", names.host(id_)): b""}
-            for earlier in _EARLIER_MARKS:
-                found[rules.key("marks", bridge, earlier)] = rules.value("marks", earlier | mark)
+        for id_ in self._marked:
+            found |= {
+                rules.key("bridges", names.bridge(id_)): b"",
+                rules.key("devices", names.host(id_)): b"",
+            }
         rules.put("networks", found)
-        by_bridge = {names.bridge(id_): mark for id_, mark in marks.items()}
-        self.routes.put("networks", routes_back(by_bridge, names.ACCESS_MASK))
-        self._marks = marks
-        if marks != before:
+        if (entries := {*self._entries()}) != self._routed:  # a late check must not undo services/handover.py
+            self._routed = entries
+            self.routes.put("networks", entries)
+        if self._marked != before:
             await self._cluster.reconciler.settled()  # ``flows`` needs to know whether the kernel took them
 
-
-def assign_marks(marks: Mapping[NetworkId, int], networks: Set[NetworkId]) -> dict[NetworkId, int]:
-    """Give the networks that have no mark the free ones. A network in use never loses its mark to another."""
-    kept = {id_: mark for id_, mark in marks.items() if id_ in networks}
-    return kept | zones(networks - kept.keys(), [mark for mark in ACCESS_MARKS if mark not in kept.values()])
+    def _entries(self) -> Iterator[Entry]:
+        for id_, table in zones(self._marked, ACCESS_TABLES).items():
+            for subnet in subnets(self._cluster.networks[id_]):
+                yield RoutingRule(subnet.version, table, iif="lo", to=subnet, mark=marks.ACCESS, mask=_BOTH)
+                yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=_BOTH, mask=_BOTH)
+                yield route_into(names.bridge(id_), table, subnet.version)
 
 
 def _uses_mark(firewalls: foreign.Firewalls) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.kernel.namespace import Namespace
 from meshd.plan import barrier
-from meshd.plan.barrier import JUDGED_IN, JUDGED_OUT
+from meshd.plan.marks import JUDGED_IN, JUDGED_OUT
 from meshd.plan.objects import Link
 from meshd.plan.rulesets import Ruleset
 from tests.support.safety import promise

@@ -14,7 +14,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.openings import Edit
 from meshd.kernel.namespace import Namespace
-from meshd.plan.names import OWN_MARKS
+from meshd.plan.marks import OWN
 from meshd.plan.objects import Chain
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
@@ -117,12 +117,12 @@ def test_an_output_chain_that_denies_by_default_lets_only_the_packets_of_service
         return False
 
     ensure(host, "output")
-    marks = (0, OWN_MARKS[0] - 1, OWN_MARKS[0], 0x2000, OWN_MARKS[-1], OWN_MARKS[-1] + 1)
+    marks = (0, OWN - 1, OWN, 0x2000, OWN | 0x4000)
     sent = {(ip, mark) for ip in ("10.9.0.2", "10.9.1.2") for mark in marks if host.call(may_send, ip, mark)}
     with promise("the host's firewall is opened only for services"):
-        assert all(ip == "10.9.0.2" and mark in OWN_MARKS for ip, mark in sent), sent
-    assert sent == {("10.9.0.2", mark) for mark in marks if mark in OWN_MARKS}
-    assert host.run("iptables-nft", "-S", "OUTPUT").stdout.count("-o mo+ -m mark --mark") == 2
+        assert sent <= {("10.9.0.2", OWN)}
+    assert sent
+    assert host.run("iptables-nft", "-S", "OUTPUT").stdout.count("-o mo+ -m mark --mark") == 1
     listed = host.run("nft", "-a", "list", "ruleset").stdout
     ensure(host, "output")
     assert host.run("nft", "-a", "list", "ruleset").stdout == listed, "the rules are recognised"

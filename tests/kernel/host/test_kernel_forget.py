@@ -9,7 +9,7 @@ import pytest
 
 from meshd.kernel.namespace import Namespace
 from meshd.model import ID_BYTES
-from meshd.plan import names
+from meshd.plan import marks, names
 from meshd.plan.claims import NAME_TABLE
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import LOCAL_TABLE
@@ -94,9 +94,15 @@ def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
         oifname "mo*" accept comment "my services"
     }; }"""
     netns.run("nft", "-f", "-", input=rules)
-    ours = f"{names.RETURN_MARK | 10:#x}/{names.RETURN_MASK:#x} lookup {names.RETURN_MARK | 10}"
-    access = (f"{mark:#x}/{names.ACCESS_MASK:#x} lookup {mark}" for mark in names.ACCESS_MARKS)
-    routing_rules = [*(f"{each} protocol kernel" for each in (ours, *access)), "0x7 lookup 7"]
+    ours = [
+        f"{marks.RETURN}/{marks.RETURN} iif mo01234567 lookup 0x8001000",
+        f"{marks.RETURN}/{marks.RETURN} iif lo lookup 0x8001000",
+        f"{marks.ACCESS}/{marks.ACCESS | marks.RETURN} iif lo lookup 0x80001000",
+        "0x8001000/0x800ffff lookup 0x8001000",  # a stopped daemon leaves these three forms
+        "0x7a120000/0x800ffff iif lo lookup 0x7a120000",
+        "0x91120000/0x89001fff iif lo lookup 0x91120000",
+    ]
+    routing_rules = [*(f"{each} protocol kernel" for each in ours), "0x7 lookup 7"]
     for family in ("-4", "-6"):
         for rule in routing_rules:
             netns.run("ip", family, *f"rule add priority 53 fwmark {rule}".split())
@@ -122,7 +128,7 @@ def test_a_purge_removes_the_rules_that_went_through_iptables_restore(netns, pro
         for hook in ("input", "forward", "output"):
             netns.call(lambda hook=hook: kernel.openings.ensure(hook, wanted=True))
     netns.run("sh", "-ec", f'saved=$({program}-save); echo "$saved" | {program}-restore')
-    assert listed().count('"meshd: services"') == 3
+    assert listed().count('"meshd: services"') == 2
     assert "meshd: services" not in netns.run("nft", "list", "ruleset").stdout
     netns.run("sh", "-e", str(SCRIPT))
     assert listed() == before

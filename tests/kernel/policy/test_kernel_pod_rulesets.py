@@ -23,7 +23,7 @@ def test_the_tables_load_with_their_elements_and_again_from_their_listing():
         tables.put_remote(Remote(ip, PeerPod("1", ("a",))))
     script = firewall.script(tables.text("pods"), tables.wanted(), "pods", tables.sets)
     script += Ruleset("policy", chains.SETS, chains.CHAINS).text("own")
-    script += Ruleset("proxy", kubeproxy.SETS, {"inet": kubeproxy.CHAINS}).text("proxied")
+    script += Ruleset("proxy", kubeproxy.SETS, kubeproxy.CHAINS).text("proxied")
     twice = 'nft -f - && saved=$(nft list ruleset) && nft flush ruleset && echo "$saved" | nft -f - && nft list ruleset'
     done = subprocess.run(
         ["unshare", "--net", "sh", "-c", twice], input=script, text=True, capture_output=True

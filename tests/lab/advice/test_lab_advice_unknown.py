@@ -8,7 +8,7 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.monitor.frames import ETHER_TYPE
-from meshd.plan.barrier import JUDGED_IN
+from meshd.plan.marks import JUDGED_IN
 from tests.lab.advice.breakages import nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.advice.tracecases import NOTICED_S, run

@@ -142,7 +142,7 @@ def test_a_strict_reverse_path_filter_passes_published_ports(lab2, site, new_net
 def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_network, attach, undo):
     def marks():
         shown = host.run("sh", "-c", "ip rule; ip -6 rule; nft list tables").stdout
-        return shown.count("/0x89001fff"), "meshd_access" in shown
+        return shown.count("/0x88000000"), "meshd_access" in shown
 
     host, network = lab2.hosts[1], new_network("--ipv6", "--host-access")
     set_br_netfilter(lab2, False)
@@ -153,11 +153,12 @@ def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_
     host.json("policy", "allow", network, "--from", caller.name, "--to", "app=web")
     wait_for("a host without marks", NOTICED_S, lambda: marks() == (0, False))
     filter_reverse_paths(lab2, "prerouting")
-    wait_for("the marks", NOTICED_S, lambda: marks() == (2, True))
-    firewall(host, "forward", "meta mark & 0x89000000 != 0 drop")
+    wait_for("the marks", NOTICED_S, lambda: marks() == (4, True))
+    firewall(host, "forward", "meta mark & 0x88000000 != 0 drop")
     host.stop()
     host.start()
-    assert marks() == (2, True)
+    assert marks()[1]
+    wait_for("the usual rules", NOTICED_S, lambda: marks() == (4, True))
     for ip, own in zip(service["ips"], caller.ips, strict=True):
         wait_for(
             "an answer",
@@ -200,9 +201,9 @@ def test_the_routes_back_to_clients_are_restored_and_end_with_the_published_port
 
     network = new_network("--ipv6")
     publish(lab2, site, network)
-    wait_for("the rules", NOTICED_S, lambda: rules() == 2)
-    sh(lab2.hosts[1].ns, "ip rule delete priority 53 fwmark $(ip rule | grep -o '0x8[^ ]*')")
-    wait_for("the deleted rule", NOTICED_S, lambda: rules() == 2)
+    wait_for("the rules", NOTICED_S, lambda: rules() == 4)
+    sh(lab2.hosts[1].ns, "ip rule delete priority 53 fwmark 0x8000000/0x8000000")
+    wait_for("the deleted rule", NOTICED_S, lambda: rules() == 4)
     lab2.hosts[0].json("service", "update", f"{network}/web", "--no-publish")
     wait_for("the rules to be deleted", NOTICED_S, lambda: rules() == 0)
     assert "default dev mo" not in lab2.hosts[1].run("ip", "route", "show", "table", "all").stdout

@@ -317,6 +317,7 @@ def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addr
 
 def test_what_is_routed_meets_the_same_rules_in_both_families_but_for_the_loopback():
     text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
+    text = text.replace("hoplimit", "ttl")
     for name, body in chains(text).items():
         rules = [rule for rule in body.splitlines() if not re.search(r"127\.0|::1 ", rule)]
         four = [rule for rule in rules if "ip " in rule]

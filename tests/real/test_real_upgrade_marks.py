@@ -1,0 +1,121 @@
+"""The previous release uses other packet marks. An upgrade and a rollback lose no packet and leave no rule."""
+
+import threading
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import wait_for
+from tests.lab import podtools
+from tests.lab.labtools import released_package
+from tests.support.lab_services import set_br_netfilter
+from tests.support.sockets import Server, ask
+from tests.support.uplinks import sh
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+NOTICED_S = 75.0
+STRICT_FIREWALL = """table inet site {
+    chain reverse_path {
+        type filter hook prerouting priority 10
+        meta l4proto { tcp, udp } fib saddr . mark . iif oif missing drop
+    }
+    chain outgoing {
+        type filter hook output priority 0; policy drop
+        oifname { "lo", "eth0" } accept; meta l4proto ipv6-icmp accept
+    }
+}"""
+
+
+@pytest.fixture
+def lab(tmp_path):
+    made = Lab.up(2, tmp_path / "lab")
+    yield made
+    made.down()
+
+
+@pytest.fixture
+def stack(lab):
+    with ExitStack() as made:
+        yield made
+
+
+@contextmanager
+def no_datagram_is_lost(calls):
+    """Make the calls, each (namespace, address, port), again and again during the block."""
+
+    def failures(seconds):
+        return [each for each in calls if isinstance(ask(*each, "udp", seconds=seconds), str)]
+
+    def call():
+        while not done.wait(0.005):
+            rounds.append(failures(5))
+
+    wait_for("the first answers", NOTICED_S, lambda: not failures(1))
+    done, rounds, thread = threading.Event(), [], threading.Thread(target=call)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+    assert rounds
+    assert [each for each in rounds if each] == []
+
+
+def rules(host):
+    """Return the host's routing rules, default routes, nftables tables, and meshd's rules in its firewall."""
+    script = "ip rule; ip -6 rule; ip route show table all | grep default; nft list tables; nft -s list table inet site"
+    return sorted(host.run("sh", "-c", script).stdout.splitlines())
+
+
+def swap(host, package, calls, is_done):
+    with no_datagram_is_lost(calls):
+        host.stop()
+        host.start(package)
+        host.wait_in_sync()
+        wait_for("the other version's rules to be replaced", NOTICED_S, is_done)
+
+
+def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
+    host, lan, calls = lab.hosts[1], wires.lan_namespace(lab.id), []
+    set_br_netfilter(lab, False)
+    sh(host.ns, f"nft '{STRICT_FIREWALL}'")
+    for port, flags in enumerate(([], ["--host-access"], ["--host-access"]), 8080):
+        network, ns = f"net{port}", lab.container(f"web{port}")
+        host.json("network", "create", network, "--ipv6", *flags)
+        host.json("attach", network, "--netns", f"/run/netns/{ns}", "--name", "web")
+        stack.enter_context(closing(Server(ns, "web")))
+        host.json("service", "create", network, "web", "--port", "80:8000/udp", "--publish", f"{port}:80/udp")
+        host.json("policy", "allow", network, "--from", "outside", "--to", "web")
+        host.json("policy", "isolate", network, "--ingress", "--egress")
+        calls += [(lan, wires.address(number, version), port) for number in (1, 2) for version in (4, 6)]
+
+    def has_only_the_releases_rules():
+        now = "\n".join(rules(host))
+        return (now.count("fwmark"), now.count("all fwmark"), now.count("default dev mo")) == (10, 10, 10)
+
+    wait_for("the rules", NOTICED_S, lambda: str(rules(host)).count("fwmark") == 20)
+    before = rules(host)
+    swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, has_only_the_releases_rules)
+    for _ in range(2):  # an upgrade, and a plain restart
+        swap(host, None, calls, lambda: rules(host) == before)
+
+
+def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
+    set_br_netfilter(lab, True)
+    host = lab.hosts[0]
+    pods = podtools.pod_network(lab, {"client": host, "near": host, "far": lab.hosts[1]})
+    host.json("policy", "allow", "pods", "--from", "*", "--to", "*", "--port", "8000/udp")
+    host.json("policy", "isolate", "pods", "--ingress", "--egress")
+    podtools.settle(lab)
+    calls = []
+    for name in ("near", "far"):
+        stack.enter_context(closing(Server(pods[name].ns, name)))
+        calls += [(pods["client"].ns, ip, 8000) for ip in pods[name].service_ips]
+    before = rules(host)
+    earlier = [each for each in before if each != "table bridge meshd_kubeproxy"]
+    swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, lambda: rules(host) == earlier)
+    swap(host, None, calls, lambda: rules(host) == before)
