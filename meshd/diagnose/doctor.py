@@ -205,6 +205,8 @@ async def _unnoticed(reconciler: Reconciler) -> Finding | None:
 
 async def examine(doctor: Doctor) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
+    from meshd.diagnose import collisions  # it loads the inventory, which an idle daemon does not need
+
     cluster, mtu_watch, local_checks = doctor
     with suppress(KernelError):
         await local_checks.run(thorough=True)
@@ -212,6 +214,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     if unnoticed := await _unnoticed(cluster.reconciler):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
+    found += await cluster.reconciler.in_kernel_thread(collisions.findings)
     found += await paused.findings(cluster)
     found += [*await ask_others(cluster), *watched(cluster, mtu_watch)]
     found += kubernetes.checks(cluster)

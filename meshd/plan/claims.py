@@ -1,6 +1,7 @@
 """The numbers of the kernel resources that meshd claims on a host. Packet marks are in marks.py.
 
-Other programs take their numbers from the same spaces, so choose every new number here.
+Other programs take their numbers from the same spaces, so choose every new number here, and describe it in
+inventory.py.
 """
 
 # Routing tables
@@ -25,6 +26,7 @@ kernel has emptied their table. The next interface with the same name reuses the
 
 RETURN_TABLES = range(0x0800_1000, 0x0800_4000)  # one per network with forwarded clients
 ACCESS_TABLES = range(0x8000_1000, 0x8000_4000)  # one per --host-access network
+HANDOVER_TABLES = range(0x0800_0000, 1 << 32, 1 << 16)  # services/handover.py uses some of these
 
 # Priorities of routing rules
 
@@ -35,6 +37,7 @@ It is early enough that a VPN's rules cannot divert the packets. It is not 0 or 
 rule that is added without a priority the next lower number, which must be free.
 """
 
+EARLY_RULE_PRIORITIES = range(40, 53)  # of copies of meshd's rules, ahead of a VPN that started later
 FLUSH_RULE_PRIORITY = 54  # of a rule that is added and deleted at once, to invalidate cached routes
 
 CONTAINER_RULE_PRIORITIES = range(32762, 32766)

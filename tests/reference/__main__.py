@@ -7,7 +7,7 @@ python -m tests.reference --write    # rewrites them
 import sys
 from pathlib import Path
 
-from tests.reference import api, commands, events, kerneloptions, metrics, settings
+from tests.reference import api, commands, events, kerneloptions, metrics, resources, settings
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
@@ -17,6 +17,7 @@ PAGES = {
     "events.md": events.page,
     "kernel.md": kerneloptions.page,
     "metrics.md": metrics.page,
+    "resources.md": resources.page,
     "settings.md": settings.page,
 }
 

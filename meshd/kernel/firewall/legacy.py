@@ -69,6 +69,9 @@ FAMILIES = (
 )  # fmt: skip
 INTERFACE_BYTES = 16
 
+Place = tuple[str, str, str, int]
+"""The command, table, chain and number of a rule. A chain's policy has the number 0."""
+
 
 class Rule(NamedTuple):
     """One iptables rule, reduced to the conditions that we can evaluate."""
@@ -137,8 +140,23 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
     reported as rule number 0.
     """
     found = {}
+    for family, place, rule, packed in _listed("raw", "mangle", TABLE):
+        if rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
+            (found[*place, rule.by_address],) = _PACKETS.unpack_from(packed, family.size - _PACKETS.size)
+    return found
+
+
+def extensions() -> Iterator[tuple[Place, Rule, str, bytes]]:
+    """Yield the name and the packed settings of every match and target."""
+    for family, place, rule, packed in _listed("raw", "mangle", "nat", TABLE, "security"):
+        for name, settings in _matches(packed, family.size, len(packed)):
+            yield place, rule, name, settings
+
+
+def _listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
+    """Yield the rules of these tables in both families, parsed and packed."""
     for family in FAMILIES:
-        for table in ("raw", "mangle", TABLE):
+        for table in tables:
             if (read := _entries(family, table)) is None:
                 continue
             (_, hooks, *offsets, _, _), entries = read
@@ -155,12 +173,9 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
                 number += 1
                 if rule.target.startswith("ERROR "):
                     chain, number = rule.target.removeprefix("ERROR "), 0
-                elif rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
-                    (packets,) = _PACKETS.unpack_from(entries, at + family.size - _PACKETS.size)
-                    found[family.command, table, chain, 0 if at in policies else number, rule.by_address] = (
-                        packets
-                    )
-    return found
+                else:
+                    place = (family.command, table, chain, 0 if at in policies else number)
+                    yield family, place, rule, entries[at : rule.next]
 
 
 def _in_use(family: Family, table: str) -> bool:
@@ -225,7 +240,7 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
             int.from_bytes(entries[start : start + size]) for start in range(at, interfaces, size)
         )
         protocol_or_flags = any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
-        matches = _matches(entries, at + family.size, at + target_at)
+        matches = {name for name, _ in _matches(entries, at + family.size, at + target_at)}
         name, verdict = _extension(entries, at + target_at)
         certain = not (source_mask or protocol_or_flags) and matches <= _SILENT
         by_address = bool(source_mask or destination_mask or "set" in matches) and not protocol_or_flags
@@ -237,13 +252,11 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         at += length
 
 
-def _matches(entries: bytes, at: int, end: int) -> set[str]:
-    found = set()
+def _matches(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
     while at < end:
         length, name, _ = _EXTENSION.unpack_from(entries, at)
-        found.add(frames.text(name))
+        yield frames.text(name), entries[at + _EXTENSION.size : at + length]
         at += max(length, _EXTENSION.size)
-    return found
 
 
 def _extension(entries: bytes, at: int) -> tuple[str, int]:

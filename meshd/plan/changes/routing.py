@@ -5,13 +5,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from meshd.plan import names
-from meshd.plan.claims import LIMIT_METRIC, ROUTE_PROTOCOL, RULE_PRIORITY
+from meshd.plan.claims import EARLY_RULE_PRIORITIES, LIMIT_METRIC, ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, RouteSet, RoutingRule, TableRoute
 
 Wanted = Mapping[RouteSet, Set[Entry]]
 
 HOST_TABLES = frozenset({MAIN_TABLE, LOCAL_TABLE})  # these hold other programs' routes too
-EARLY_RULE_PRIORITIES = range(40, 53)  # of copies of meshd's rules, ahead of a VPN that started later
 
 
 class Device(NamedTuple):

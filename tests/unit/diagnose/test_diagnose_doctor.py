@@ -17,6 +17,11 @@ from tests.unit.diagnose.asking import connected, ranked
 UNANSWERED = ("warn", "host2: no answer to queries over TCP", "meshctl ping host2")
 
 
+@pytest.fixture(autouse=True)
+def _ignore_this_machines_rules(monkeypatch):
+    monkeypatch.setattr("meshd.diagnose.collisions.findings", list)
+
+
 @pytest.mark.parametrize(
     ("off_s", "state", "detail"),
     [

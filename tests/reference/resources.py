@@ -1,0 +1,55 @@
+"""docs/resources.md: the kernel resources of meshd and of other programs."""
+
+from meshd.plan import marks
+from meshd.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Space
+from tests.reference.markdown import code, document, table
+
+INTRODUCTION = """
+These are the numbers and names that meshd uses in a host's kernel. Keep your own rules and other programs away from them.
+Most exist only while their feature is in use. The tables also show the defaults of well-known programs, and
+[Sharing a host](neighbours.md) says which of those are tested with meshd.
+"""
+
+NOTES = {
+    Space.MARK_BITS: f"""
+The bits that other firewalls can see add up to `{marks.ALL:#010x}`, and `meshctl doctor` warns about other rules that use them. meshd sets no
+conntrack mark on the host. Inside its own bridges, where no IP firewall or routing rule sees it, meshd briefly uses the whole
+mark.
+""",
+    Space.NFT_TABLE: """
+With another VXLAN port, the names begin with `meshd-PORT`. meshd also adds [accept rules](firewalls.md) to other firewalls' tables.
+""",
+    Space.PROTOCOL: "meshd's routing rules, and its routes for paths with a small MTU, have the protocol `kernel`.",
+    Space.PACKET_PRIORITY: """
+These values of `meta priority` label a packet from one hook to the next. Within a hook, the policy and the load balancer also
+use the priority as a variable, so a priority that you set on a container's packet may not survive.
+""",
+    Space.TTL: "They have this meaning only on packets that enter a network with a host's own source address.",
+    Space.DEVICE: """
+`????????` is the start of an id, or `resolved` for the veth pair of `meshctl dns host`. LAN bridges and VLAN devices have the names
+that you give them.
+""",
+}
+
+
+def _value(space, value) -> str:
+    if isinstance(value, range):
+        step = f", in steps of {value.step}" if value.step > 1 else ""
+        return f"{_value(space, value[0])} to {_value(space, value[-1])}{step}"
+    if space is Space.PACKET_PRIORITY:
+        return code(f"{value >> 16:x}:{value & 0xFFFF:x}")
+    return code(f"{value:#010x}" if space is Space.MARK_BITS else str(value))
+
+
+def page() -> str:
+    shared = [
+        (each.space.value, _value(each.space, each.value), each.owner, each.consequence) for each in OVERLAPS
+    ]
+    blocks = ["## Known overlaps", table(("Resource", "Value", "Shared with", "Consequence"), shared)]
+    for space in Space:
+        listed = [each for each in (*ON_HOST, *NEIGHBOURS) if each.space is space]
+        rows = [(each.owner, _value(space, each.value), each.purpose) for each in listed]
+        blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Program", "Value", "Purpose"), rows)]
+    inside = [(each.space.value, _value(each.space, each.value), each.purpose) for each in IN_CONTAINERS]
+    blocks += ["## Inside containers", table(("Resource", "Value", "Purpose"), inside)]
+    return document("Kernel resources reference", "meshd/plan/inventory.py", INTRODUCTION, *blocks)
