@@ -122,7 +122,7 @@ class Kubernetes:
 
     def start(self, image: Image) -> None:
         """Start the control plane and the nodes, and wait until the nodes are Ready."""
-        self._start_control_plane()
+        self.start_control_plane()
         for node in self.nodes:
             self._start_node(node, image)
         for node in self.nodes:
@@ -256,7 +256,7 @@ class Kubernetes:
             finally:
                 process.kill()
 
-    def _start_control_plane(self) -> None:
+    def start_control_plane(self) -> None:
         host, token = self.control, self._token
         tokens, key = self.folder / "tokens.csv", self.folder / "service-account.key"
         tokens.write_text(f"{token},admin,admin,system:masters\n")

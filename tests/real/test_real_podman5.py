@@ -5,43 +5,15 @@ from contextlib import ExitStack
 
 import conda
 import pytest
+from realpodman import podman_host
 from realtools import NAME as IMAGE
-from runtimehost import runtime_host, wait_for_port
+from runtimehost import wait_for_port
 
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
-
-CONTAINERS_CONF = """
-[containers]
-cgroups = "disabled"
-default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
-log_driver = "k8s-file"
-[engine]
-cgroup_manager = "cgroupfs"
-events_logger = "none"
-runtime = "crun"
-runtimes.crun = ["{prefix}/bin/crun"]
-conmon_path = ["{prefix}/bin/conmon"]
-helper_binaries_dir = ["{prefix}/lib/podman", "{prefix}/bin"]
-infra_image = "{image}"
-[network]
-firewall_driver = "nftables"
-network_config_dir = "/etc/containers/networks"
-"""
-STORAGE_CONF = """
-[storage]
-driver = "vfs"
-graphroot = "/var/lib/containers/storage"
-runroot = "/run/containers/storage"
-"""
-ENVIRONMENT = {  # conda-forge's build looks for these files in its own prefix
-    "CONTAINERS_CONF": "/etc/containers/containers.conf",
-    "CONTAINERS_STORAGE_CONF": "/etc/containers/storage.conf",
-    "CONTAINERS_REGISTRIES_CONF": "/dev/null",
-}
 
 
 def serve(on, name, flags):
@@ -63,15 +35,10 @@ def addresses(on, container):
 @pytest.fixture(scope="module")
 def hosts(lab, image):
     """Two hosts with the network blue. The container `peer` runs on the second."""
-    prefix = conda.install("podman", "podman=5.8", "netavark=1.17", "crun")
     with ExitStack() as stack:
-        both = [stack.enter_context(runtime_host(host, prefix / "bin", **ENVIRONMENT)) for host in lab.hosts]
+        both = [stack.enter_context(podman_host(host, image)) for host in lab.hosts]
         for on in both:
-            on("rm -rf /etc/containers; mount -t cgroup2 -o ro none /sys/fs/cgroup")
-            on.write(ENVIRONMENT["CONTAINERS_CONF"], CONTAINERS_CONF.format(prefix=prefix, image=IMAGE))
-            on.write(ENVIRONMENT["CONTAINERS_STORAGE_CONF"], STORAGE_CONF)
-            on.write("/etc/containers/policy.json", '{"default": [{"type": "insecureAcceptAnything"}]}')
-            on(f"podman load -q -i {image.archive}; meshctl netavark install")
+            on("meshctl netavark install")
             on("podman network create -d meshd --subnet 10.60.0.0/24 blue")
             lab.hosts[1].wait_network("blue")
         both[0]("podman network create -d meshd --subnet 10.66.0.0/24 --subnet fd66::/64 six")
