@@ -77,6 +77,7 @@ RULES = f"""\
 
 	chain m_masqueraded {{
 		ct direction reply return
+		oifname != @m_bridges return
 		oifname @m_nodes ct status dnat return
 		fib saddr type != local return
 		ip ttl set {MASQUERADED_TTL}
