@@ -5,7 +5,7 @@ has such a path, so other hosts pay nothing for it. It recognises the path by th
 which covers direct connections, services and published ports.
 
 New TCP connections get a smaller MSS, which does not depend on ICMP. For any other packet that is too large,
-the VXLAN device returns an ICMP error (kernel/rows/tunnelroutes.py). That error has three defects:
+the VXLAN device returns an ICMP error (plan/narrowroutes.py). That error has three defects:
 
 * It counts as addressed to the host, so the rules of services would skip it. The chain ``received`` undoes
   that.

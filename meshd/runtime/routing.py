@@ -14,6 +14,7 @@ from meshd.plan import names
 from meshd.plan.changes.findings import WHY_ABSENT
 from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.routing import HOST_TABLES, Difference, RoutingState, Wanted, may_be_ours
+from meshd.plan.claims import EARLY_RULE_PRIORITIES
 from meshd.plan.objects import Finding
 from meshd.plan.routing import Entry, RouteSet, RoutingRule, TableRoute
 
@@ -132,6 +133,12 @@ class RouteKeeper:
             raise KernelError(
                 f"{' '.join(entry.named)} was not deleted", errno=error.errno, words=error.words
             )
+
+    def remove_early_copies(self) -> None:
+        """Delete the copies of rules that precede a VPN's, and stop repairing."""
+        rules = (each for each in self._present if isinstance(each, RoutingRule))
+        self._wanted = {}
+        self._kernel.delete([each for each in rules if each.priority in EARLY_RULE_PRIORITIES], {})
 
     def add_findings(self, findings: dict[str, list[Finding]]) -> None:
         """Add the missing, altered, surplus and foreign entries to ``findings``. Raises KernelError."""

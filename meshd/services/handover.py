@@ -6,12 +6,16 @@ that its marks need. So a stopping daemon adds those rules, and no packet is los
 The release also deletes only routing rules of the form ``fwmark N/MASK lookup N``, with one of its two masks.
 So the current rules are rewritten in that form. N gets extra bits outside the mask, which the kernel ignores,
 and which give each rule a table of its own. This version undoes all of that when it starts.
+
+The release cannot delete the copies of rules that precede a VPN's. A restart needs them, so they are deleted
+only if an installer has already replaced this version's files.
 """
 
 import contextlib
 import dataclasses
 import hashlib
 from collections.abc import Iterator, Mapping, Set
+from pathlib import Path
 
 from meshd.errors import KernelError
 from meshd.plan import marks, names
@@ -45,6 +49,13 @@ async def at_stop(cluster: Cluster, returns: RouteSet, access: RouteSet) -> None
             await cluster.reconciler.in_kernel_thread(cluster.kernel.openings.accept_marks, _MORE_OWN_MARKS)
     if sent or forwarded:
         await cluster.reconciler.settled()
+    if _is_rolled_back():
+        await cluster.reconciler.remove_early_copies()
+
+
+def _is_rolled_back() -> bool:
+    """Return whether this daemon's files have been replaced by a version without this module."""
+    return Path(names.__file__).exists() and not Path(__file__).exists()
 
 
 def _rules(entries: Set[Entry]) -> Rules:

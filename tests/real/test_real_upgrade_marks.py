@@ -1,10 +1,13 @@
 """The previous release uses other packet marks. An upgrade and a rollback lose no packet and leave no rule."""
 
+import shutil
 import threading
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
 import pytest
 
+import meshd
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
@@ -119,3 +122,27 @@ def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
     earlier = [each for each in before if each != "table bridge meshd_kubeproxy"]
     swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, lambda: rules(host) == earlier)
     swap(host, None, calls, lambda: rules(host) == before)
+
+
+def test_an_installers_rollback_leaves_no_rule_ahead_of_a_vpns(lab, stack):
+    def early():
+        return [each for each in rules(host) if each.startswith("51:")]
+
+    host, package = lab.hosts[0], stack.enter_context(released_package(lab, "ffeedbf2"))
+    older = package.rename(package.with_name("older"))
+    host.stop()
+    host.start(shutil.copytree(Path(meshd.__file__).parent, package))
+    host.json("network", "create", "closed", "--internal")
+    host.json("attach", "closed", "--netns", f"/run/netns/{lab.container('web')}", "--name", "web")
+    host.json("service", "create", "closed", "web", "--port", "80")
+    sh(host.ns, "ip rule add priority 52 not fwmark 51820 table 51820")
+    wait_for("the copies", NOTICED_S, early)
+    host.stop()
+    assert early(), "a restart keeps them"
+    host.start(package)
+    host.wait_in_sync()
+    for each in package.rglob("*.py"):
+        each.unlink()
+    shutil.copytree(older, package, dirs_exist_ok=True)
+    host.stop()
+    assert early() == []

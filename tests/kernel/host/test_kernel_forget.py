@@ -106,12 +106,16 @@ def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
     for family in ("-4", "-6"):
         for rule in routing_rules:
             netns.run("ip", family, *f"rule add priority 53 fwmark {rule}".split())
+    for rule in (f"fwmark {routing_rules[0]}", "from 169.254.53.53 lookup 7953", "not iif lo lookup 7955"):
+        for priority in (50, 52):
+            netns.run("ip", *f"rule add priority {priority} {rule}".split())
     netns.run("sh", "-e", str(SCRIPT))
     left = netns.run("nft", "list", "ruleset").stdout
     assert ("meshd" in left, "my services" in left) == (False, True)
     for family in ("-4", "-6"):
         left = netns.run("ip", family, "rule").stdout
         assert (left.count("fwmark"), "fwmark 0x7 " in left) == (1, True)
+        assert "795" not in left
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-nft"])

@@ -22,7 +22,6 @@ FIRST, SECOND, LAN = ([wires.address(n, version) for version in (4, 6)] for n in
 PORTS = ((FIRST, 8080), (SECOND, 8080), (SECOND, 8081))
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
 long = pytest.mark.long
-pytestmark = pytest.mark.guest
 
 
 class Scene:
@@ -78,6 +77,7 @@ def scene(request, lab2, new_network, attach):
         yield Scene(lab2, site, new_network("--ipv6", *request.param))
 
 
+@pytest.mark.guest
 def test_clients_keep_their_addresses_beside_a_rule_that_masquerades_everything(lab2, scene, attach):
     callers = [attach(host, scene.network) for host in lab2.hosts]
     scene.foreign("nat", "postrouting", 100, "masquerade")
@@ -89,6 +89,7 @@ def test_clients_keep_their_addresses_beside_a_rule_that_masquerades_everything(
             }
 
 
+@pytest.mark.guest
 def test_a_client_that_an_earlier_chain_masquerades_is_outside(scene):
     scene.foreign("nat", "postrouting", 0, "ct status dnat masquerade")
     scene.is_outside(scene.lan)
@@ -156,6 +157,7 @@ def test_other_programs_marks_survive(lab2, scene):
 
 
 @long
+@pytest.mark.guest
 def test_clients_pass_a_reverse_path_filter_after_another_program_has_overwritten_the_mark(lab2, scene):
     """wg-quick restores the mark of every UDP packet from conntrack."""
     scene.foreign("filter", "prerouting", -150, "meta mark set ct mark")
