@@ -136,6 +136,8 @@ class Firewall:
         else:
             handles = self._handles
             listing, seal = self._listing(families)
+            if seal and candidate and not self._text and seal[0] != _hash(candidate):
+                self.socket.options.test_used(candidate)  # the previous daemon may have adapted the text
             texts = {_hash(self._adapted(text)): text for text in (self._text, candidate) if text}
             if (
                 seal is None

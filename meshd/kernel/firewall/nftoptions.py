@@ -31,6 +31,11 @@ class NftOptions:
         """Test the options that a refused script uses. Return whether that found another missing one."""
         return _is_unsupported(error) and self._test(kerneloptions.used_by(script))
 
+    def test_used(self, script: str) -> None:
+        """Test the options that a script uses, as far as nft can run."""
+        with suppress(KernelError):
+            self._test(kerneloptions.used_by(script))
+
     def all_missing(self) -> list[Option]:
         """Test all options, and return the missing ones."""
         with suppress(KernelError):  # nft cannot run, which the reconciler reports

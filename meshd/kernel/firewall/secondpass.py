@@ -6,8 +6,9 @@ inert without the nftables rules that set the mark. Layout: linux/tc_act/tc_mirr
 """
 
 import struct
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 
+from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.firewall import tcfilters
 from meshd.kernel.netlink import frames
@@ -16,6 +17,7 @@ from meshd.model import NetworkId
 from meshd.plan import names
 from meshd.plan.barrier import Hook, Slot, match_mark
 from meshd.plan.claims import SECOND_PASS_PREFERENCE
+from meshd.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.plan.marks import SECOND_PASS
 
 TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
@@ -42,10 +44,18 @@ def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> 
                 tcfilters.deletion(slot, device, SECOND_PASS_PREFERENCE) for slot in (egress, ingress)
             ]
         elif bridge := link.index_of(names.bridge(network)):
-            failures.check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]))
+            _check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]), CLSACT)
             added += [_filter(ingress, device, "egress", bridge), _filter(egress, device, "ingress", device)]
     link.transact(deleted)  # most devices never had the filters
-    failures.check("the tc filter for a narrow path, which needs act_mirred", link.transact(added))
+    answers = link.transact(added)
+    no_classifier = any(each and "classifier" in each.words for each in answers)
+    _check("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
+
+
+def _check(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
+    if isinstance(error := tcfilters.explained(failures.first_error(answers), option), MissingOptionError):
+        raise error
+    failures.check(what, answers)
 
 
 def _filter(slot: Slot, device: int, hook: Hook, target: int) -> bytes:

@@ -8,6 +8,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftoptions, nfttool
 from meshd.kernel.firewall.nft import Firewall
+from meshd.kernel.host.sysctls import TCP_TIMEOUTS_S
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import clamp
 from meshd.plan.firewall import render
@@ -18,6 +19,7 @@ from meshd.services import rules
 from meshd.services.ports.rules import Tables
 from tests.support import nfts
 
+RELEASES = [nfts.INSTALLED, *(pytest.param(each, marks=nfts.DOWNLOADS) for each in nfts.NEWER)]
 MAIN = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS).text("meshd")
 SERVICES = rules.services(bytes(16)).text("meshd")
@@ -38,14 +40,21 @@ def refuse(monkeypatch, tmp_path):
     return lambda pattern: nfts.refusing(tmp_path, pattern).with_name("refused")
 
 
-@pytest.mark.parametrize(
-    "release", [nfts.INSTALLED, *(pytest.param(r, marks=nfts.DOWNLOADS) for r in nfts.NEWER)]
-)
+@pytest.mark.parametrize("release", RELEASES)
 def test_this_kernel_passes_every_trial_and_keeps_no_table(netns, firewall, monkeypatch, release):
     nfts.use(monkeypatch, release)
     netns.call(nfttool.run, OwnEvents(), ["-c", "-f", "-"], trial(OPTIONS))
     assert netns.call(firewall.socket.options.all_missing) == []
     assert netns.run("nft", "list", "tables").stdout == ""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_timeout_policy_takes_every_tcp_timeout_of_the_host(netns, firewall, monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    tables = Tables()
+    tables.follow_host(dict.fromkeys(TCP_TIMEOUTS_S, 54321))
+    netns.call(firewall.set, tables.rulesets[0].text("meshd"))
+    assert netns.run("nft", "-j", "list", "ruleset").stdout.count(": 54321") == 2 * len(TCP_TIMEOUTS_S)
 
 
 DISPENSABLE = {
@@ -64,6 +73,8 @@ def test_a_table_is_loaded_without_a_dispensable_statement(netns, firewall, refu
     assert [each.name for each in firewall.socket.options.missing] == [option]
     netns.run("nft", "add", "table", "inet", "other")
     assert netns.call(firewall.current, text) == (text, {})
+    with closing(Firewall(OwnEvents())) as restarted:
+        assert not netns.call(restarted.set, text)
 
 
 def test_a_table_regains_its_statements_when_the_module_is_loaded(netns, firewall, refuse):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.support import nfts
 from tests.support.safety import promise
@@ -23,7 +24,7 @@ NOTICED_S = 150.0
 BLOCK_LIST = Path("/etc/modprobe.d/meshd-test.conf")
 MODULES = (
     "nft_limit", "nft_hash", "nft_dup_ipv4", "nft_dup_ipv6", "nft_log", "nfnetlink_log", "nft_reject_inet",
-    "nft_objref", "sch_ingress", "cls_bpf", "udp_diag",
+    "nft_objref", "sch_ingress", "cls_bpf", "act_mirred", "udp_diag",
 )  # fmt: skip
 
 
@@ -146,3 +147,10 @@ def test_blocked_modules_cost_only_their_features_until_they_are_loaded(load, la
             "the rules log", NOTICED_S, lambda: " log " in host.run("nft", "list table inet meshd").stdout
         )
         is_well(host)
+
+    wires.ip("-n", lab2.lan, "link", "set", "p2", "mtu", "1400")  # a narrow path, which a start measures
+    host.stop()
+    host.start()
+    says_once(host, "CONFIG_NET_ACT_MIRRED")
+    load("act_mirred")
+    wait_for("the alarm ends", NOTICED_S, lambda: "CONFIG_" not in str(host.status()["health"]))
