@@ -14,6 +14,9 @@ unexport PYTHONDONTWRITEBYTECODE  # Python's container images set it, and recomp
 PREFIX ?= /opt/meshd
 export PREFIX
 
+# The architectures for `make deb`.
+ARCHES ?= $(sort amd64 arm64 $(shell dpkg --print-architecture))
+
 PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
 LONG_TESTS := MESHD_REAL=1 $(PYTEST) --workers=4
 DOCKER_TESTS := tests/real/test_real_{docker*,compose,tutorial,overlap,lost_state,systemd_docker}.py
@@ -104,8 +107,8 @@ soak: setup-test  ## run long simulations, property tests with many more example
 mutants: setup-test  ## inject bugs and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)
 
-deb:  ## build dist/meshd_VERSION_ARCH.deb, which installs without a network
-	@systemd/deb/build
+deb:  ## build dist/meshd_VERSION_ARCH.deb for amd64 and arm64, or for ARCHES=; it installs without a network
+	@for arch in $(ARCHES); do systemd/deb/build $$arch; done
 
 install:  ## install on this host, with the systemd unit and its settings; accepts PREFIX= and PYTHON= (3.11 or later)
 	@systemd/install

@@ -3,7 +3,6 @@
 The guest has no disk image. Its root is this machine's, shared read-only, with the kernel's modules and a
 snapshot of the checkout layered on top. Changes stay in the guest's memory. ``guest-init`` mounts all that."""
 
-import lzma
 import os
 import shlex
 import shutil
@@ -14,16 +13,13 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from tests.platforms.common import CHECKOUT, BuildError, apt_source, cached, call, environment, snapshot
+from tests.platforms.common import CHECKOUT, BuildError, cached, call, environment, snapshot
+from tests.platforms.kernels import NICS, fetch_kernel
 
 KERNELS = {"6.1": "linux-image-amd64", "6.12": "linux-image-6.12-amd64"}
 """Kernel series -> the Debian 12 metapackage that depends on its latest build."""
 
 BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
-UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/media", "drivers/net/wireless")
-
-NICS = {"virtio_net": "virtio-net-pci", "e1000": "e1000"}
-"""Driver -> QEMU's device. For each driver in MESHD_GUEST_NICS, the guest has two NICs that a cable connects."""
 
 KERNEL_ARGUMENTS = (
     "console=ttyS0",
@@ -42,9 +38,14 @@ TEST_TIMEOUT_S = 1800
 """pytest's limit for one test, on the guest's clock."""
 
 
+def kernel(series: str) -> Path:
+    """Return the folder of one of KERNELS, downloading it on first use."""
+    return cached(f"linux-{series}-amd64", partial(fetch_kernel, KERNELS[series], "amd64", BOOT_MODULES))
+
+
 def run(series: str, command: Sequence[str], scratch: Path) -> int:
     """Run ``command`` in the checkout on a kernel of ``series``, print its output and return its status."""
-    kernel = cached(f"linux-{series}-nics", partial(_fetch_kernel, KERNELS[series]))
+    linux = kernel(series)
     job = scratch / "job"
     job.mkdir()
     _compile(command)
@@ -54,8 +55,8 @@ def run(series: str, command: Sequence[str], scratch: Path) -> int:
     (job / "checkout").write_text(str(CHECKOUT))
     (job / "command").write_text(shlex.join(["exec", "env", "-i", *assignments, *command]))
     (job / "output").touch()
-    _make_initramfs(kernel, scratch)
-    with subprocess.Popen(_with_nics(_qemu(kernel, scratch)), stdin=subprocess.DEVNULL) as qemu:
+    _make_initramfs(linux, scratch)
+    with subprocess.Popen(_with_nics(_qemu(linux, scratch)), stdin=subprocess.DEVNULL) as qemu:
         try:
             _follow(job / "output", qemu)
         finally:
@@ -64,57 +65,6 @@ def run(series: str, command: Sequence[str], scratch: Path) -> int:
         console = (scratch / "console").read_text(errors="replace") if (scratch / "console").exists() else ""
         raise BuildError(f"the guest stopped before the command ended. Its console:\n{console[-4000:]}")
     return int((job / "status").read_text())
-
-
-def _fetch_kernel(metapackage: str, folder: Path) -> None:
-    """Unpack a kernel into ``folder``: vmlinuz, and layer/ with the modules and modprobe. Install nothing."""
-    apt, unpacked, layer = folder / "apt", folder / "unpacked", folder / "layer"
-    (apt / "lists" / "partial").mkdir(parents=True)
-    (apt / "sources.list").write_text(f"{apt_source('bookworm')}\n{apt_source('bookworm', '-security')}\n")
-    settings = {
-        "Dir::Etc::SourceList": apt / "sources.list",
-        "Dir::Etc::SourceParts": "-",
-        "Dir::State::Lists": apt / "lists",
-        "Dir::State::Status": os.devnull,
-        "Dir::Cache": apt,
-        "APT::Sandbox::User": "root",
-    }
-    private = [f"--option={key}={value}" for key, value in settings.items()]
-    call("apt-get", *private, "update", "--error-on=any")
-    depends = call("apt-cache", *private, "depends", metapackage).split()
-    package = depends[depends.index("Depends:") + 1]
-    version = package.removeprefix("linux-image-")
-    call("apt-get", *private, "download", package, "kmod", cwd=apt)
-    for archive in apt.glob("*.deb"):
-        call("dpkg-deb", "--extract", archive, unpacked)
-
-    (unpacked / "boot" / f"vmlinuz-{version}").rename(folder / "vmlinuz")
-    modules = layer / "usr/lib/modules" / version
-    modules.parent.mkdir(parents=True)
-    next(unpacked.glob(f"**/lib/modules/{version}")).rename(modules)
-    for tree in UNUSED_MODULES:
-        shutil.rmtree(modules / "kernel" / tree)
-    for driver in list((modules / "kernel/drivers/net/ethernet").rglob("*.ko*")):
-        if driver.name.partition(".")[0] not in NICS:
-            driver.unlink()
-    tools = layer / "usr/sbin"
-    tools.mkdir()
-    (unpacked / "bin/kmod").rename(tools / "modprobe")
-    for name in ("depmod", "lsmod", "modinfo", "rmmod"):
-        (tools / name).symlink_to("modprobe")
-    call(tools / "depmod", "--basedir", layer / "usr", version)
-    call("chmod", "-R", "a+rX", layer)
-
-    # The initramfs loads these in the order of their names, which is the order of their dependencies.
-    (folder / "boot-modules").mkdir()
-    where = ("--dirname", layer / "usr", "--set-version", version)
-    steps = call(tools / "modprobe", *where, "--show-depends", "--all", *BOOT_MODULES).splitlines()
-    files = dict.fromkeys(Path(step.split()[1]) for step in steps if step.startswith("insmod "))
-    for number, file in enumerate(files):
-        code = lzma.decompress(file.read_bytes()) if file.suffix == ".xz" else file.read_bytes()
-        (folder / "boot-modules" / f"{number:02}.ko").write_bytes(code)
-    shutil.rmtree(apt)
-    shutil.rmtree(unpacked)
 
 
 def _compile(command: Sequence[str]) -> None:
@@ -127,15 +77,15 @@ def _compile(command: Sequence[str]) -> None:
         subprocess.run(collect, cwd=CHECKOUT, env=writing, capture_output=True, check=False)
 
 
-def _make_initramfs(kernel: Path, scratch: Path) -> None:
+def _make_initramfs(linux: Path, scratch: Path) -> None:
     tree = scratch / "initramfs"
-    shutil.copytree(kernel / "boot-modules", tree / "modules")
+    shutil.copytree(linux / "boot-modules", tree / "modules")
     shutil.copy(shutil.which("busybox") or "/bin/busybox", tree / "busybox")
     shutil.copy(Path(__file__).with_name("guest-init"), tree / "init")
     call("sh", "-c", "find . | ./busybox cpio -o -H newc >../initramfs.cpio", cwd=tree)
 
 
-def _qemu(kernel: Path, scratch: Path) -> list[str]:
+def _qemu(linux: Path, scratch: Path) -> list[str]:
     def share(tag: str, folder: Path, access: str = "readonly=on") -> tuple[str, str]:
         return "-virtfs", f"local,mount_tag={tag},path={folder},security_model=none,multidevs=remap,{access}"
 
@@ -144,10 +94,10 @@ def _qemu(kernel: Path, scratch: Path) -> list[str]:
         "-accel", "tcg", "-smp", "1", "-m", "3G",
         # The guest's clock advances 1 ns per instruction, so load on this machine trips no timeout in the guest.
         "-icount", "shift=0",
-        "-kernel", str(kernel / "vmlinuz"), "-initrd", str(scratch / "initramfs.cpio"),
+        "-kernel", str(linux / "vmlinuz"), "-initrd", str(scratch / "initramfs.cpio"),
         "-append", " ".join([*KERNEL_ARGUMENTS, os.environ.get("MESHD_BOOT_ARGS", "")]), "-serial", f"file:{scratch / 'console'}",
         "-device", "virtio-rng-pci",
-        *share("machine", Path("/")), *share("kernel", kernel / "layer"), *share("checkout", scratch / "checkout"),
+        *share("machine", Path("/")), *share("kernel", linux / "layer"), *share("checkout", scratch / "checkout"),
         *share("job", scratch / "job", "readonly=off"),
     ]  # fmt: skip
 

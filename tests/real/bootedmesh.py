@@ -24,7 +24,7 @@ UNIT_S = 30.0
 TRAFFIC_S = 1.0  # how long traffic is watched after what happened to the daemon is over
 
 
-def build(version: str, folder: Path, sources: Path = ROOT) -> Path:
+def build(version: str, folder: Path, sources: Path = ROOT, architecture: str = "") -> Path:
     """Build the package of this checkout, or of other ``sources``, under a version, and return its copy in ``folder``."""
     settings = {
         "VERSION": version,
@@ -33,7 +33,7 @@ def build(version: str, folder: Path, sources: Path = ROOT) -> Path:
         "DPKG_DEB_COMPRESSOR_LEVEL": "0",  # the fastest
     }
     done = subprocess.run(
-        ["systemd/deb/build"],
+        ["systemd/deb/build", architecture],
         cwd=sources,
         env=os.environ | settings,
         capture_output=True,
