@@ -48,7 +48,8 @@ FIELDS = (
 )
 ALL = sum(field.mask for field in FIELDS)
 
-# ACCESS, RETURN and OWN serve only in the IP hooks, so the bridge's rules reuse them.
+# ACCESS, RETURN and OWN serve only in the IP hooks, so the bridge's rules reuse them. With br_netfilter, the
+# IP hook postrouting sees SECOND_PASS, and must leave it alone.
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
 ENTERED = RETURN  # a packet between the chains of policy/handover.py

@@ -200,8 +200,8 @@ dup to IPV saddr map @m_next_hopsV drop
 
 	chain m_last {
 		type filter hook postrouting priority 100000; policy accept;
-		meta mark & BOTH_MARKS != 0 oifname "BRIDGES*" UNMARK ct state untracked \
-meta mark set meta priority map @m_entry_marksV meta priority set 0:0
+		meta mark & BOTH_MARKS != 0 meta mark & SECOND_PASS != SECOND_PASS oifname "BRIDGES*" UNMARK \
+ct state untracked meta mark set meta priority map @m_entry_marksV meta priority set 0:0
 	}
 """
 
