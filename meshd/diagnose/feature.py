@@ -7,7 +7,8 @@ from meshd.diagnose import doctor, evidence, hostsettings, relay, sites
 from meshd.diagnose.routes import ROUTES
 from meshd.diagnose.targets import Context
 from meshd.feature import Feature
-from meshd.runtime.hooks import Hooks
+from meshd.hosts import modulewatch
+from meshd.runtime.hooks import Hooks, Job
 from meshd.runtime.tables import Tables
 
 
@@ -22,10 +23,11 @@ class DiagnoseFeature(Feature):
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
 
     def hooks(self) -> Iterator[Hooks]:
-        """Answer other hosts' queries, and check the host's sysctls."""
+        """Answer other hosts' queries, and check the host's sysctls and modules."""
         cluster = self.cluster
         relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
         yield Hooks(
+            jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
             checks=[partial(hostsettings.findings, cluster)],
             queries=[
                 *doctor.handlers(self.examiner),

@@ -45,7 +45,7 @@ class NftOptions:
     def refresh(self) -> bool:
         """Test the missing options again if a module was loaded. Return whether one has appeared."""
         before = self.missing
-        if any(option.module for option in before) and (modules := _loaded_modules()) != self._modules:
+        if any(option.module for option in before) and (modules := loaded_modules()) != self._modules:
             with suppress(KernelError):
                 self.missing, self._modules = [each for each in before if not self._has([each])], modules
         return self.missing != before
@@ -78,7 +78,8 @@ def _is_unsupported(error: KernelError) -> bool:
     )
 
 
-def _loaded_modules() -> set[str]:
+def loaded_modules() -> set[str]:
+    """Return the names of the kernel's loaded modules."""
     try:
         return {*os.listdir(MODULES)}
     except OSError:
