@@ -20,6 +20,7 @@ policy/kubeproxy.py has set the TTL already.
 ``unvouch``, ``no_own_call``: the policy trusts the mark and the TTL by which policy/kubeproxy.py vouches for
 a reply and for a pod's call to itself. Neither another program's mark nor a host process may imitate them.
 A reply is untracked once it has passed the node's own port. A frame inherits its VXLAN packet's mark.
+A masqueraded client's packet also has that TTL once a backend's host has routed it, and gets its own back.
 """
 
 from meshd.plan import marks, names
@@ -67,12 +68,8 @@ RULES = f"""\
 	}}
 
 	chain m_no_own_call {{
-		oifname != @m_bridges return
-		oifname @m_nodes return
 		ct state untracked return
-		fib saddr type != local return
-		ip ttl set {OWN_CALL_TTL - 1}
-		ip6 hoplimit set {OWN_CALL_TTL - 1}
+		oifname != @m_nodes goto m_masqueraded
 	}}
 
 	chain m_masqueraded {{

@@ -187,10 +187,9 @@ ON_HOST = (
     ),
     *_own(
         Space.TTL,
-        (claims.OWN_CALL_TTL - 1, "Replaces a TTL that would be mistaken for one of the following"),
         (claims.OWN_CALL_TTL, "A pod's call to itself through a Kubernetes Service"),
         (claims.MASQUERADED_TTL, "A client that another program has masqueraded"),
-        (claims.MASQUERADED_TTL + 1, "Such a client, if the backend's host routes its packets once more"),
+        (claims.MASQUERADED_TTL + 1, "Replaces these two on a node's own packets to pods"),
     ),
     *_own(
         Space.DEVICE,

@@ -32,8 +32,7 @@ policy barrier, so ``from_own`` records again that the reply has been judged.
 
 The copy has its zone's number as its priority while it passes other programs' firewalls. After them, ``last``
 moves the number into the mark, which also survives the host's own port. Requests get the mark bit that
-returnpath.py needs, and get it again if a mangle rule has overwritten the mark, as wg-quick's does. A
-masqueraded client's TTL (plan/clientaddress.py) is raised, so that routing it here leaves it unchanged.
+returnpath.py needs, and get it again if a mangle rule has overwritten the mark, as wg-quick's does.
 """
 
 import functools
@@ -41,7 +40,7 @@ import re
 
 from meshd.model import HostId, text_mac
 from meshd.plan import marks, names
-from meshd.plan.claims import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK, MASQUERADED_TTL
+from meshd.plan.claims import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
@@ -195,7 +194,6 @@ _PUBLISHED = """\
 		ct direction reply meta priority set ct original zone map @m_labelsV meta mark set OWN_MARK \
 dup to IPV saddr map @m_next_hopsV drop
 		meta mark & RETURN_MARK == 0 ether saddr @m_entriesV MARK_REQUEST
-		HOPS MASQUERADED_TTL ether saddr @m_entriesV HOPS set ONE_MORE
 	}
 
 	chain m_last {
@@ -294,7 +292,6 @@ def _render(text: str, versions: str = "46") -> str:
             server = names.NAME_SERVERS[version == "6"]
             one = line.replace("NAME_SERVERV:", f"[{server}]:") if version == "6" else line
             one = one.replace("NAME_SERVERV", server)
-            one = one.replace("HOPS", "ip ttl" if version == "4" else "ip6 hoplimit")
             lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
     constants = {
         "ACCEPTED_OUT": ACCEPTED_OUT,
@@ -308,8 +305,6 @@ def _render(text: str, versions: str = "46") -> str:
         "OWN_MARK": f"{marks.OWN:#x}",
         "RETURN_MARK": f"{marks.RETURN:#x}",
         "MARK_REQUEST": f"{marks.clearing(marks.ACCESS | marks.OWN)} | {marks.RETURN:#x}",
-        "MASQUERADED_TTL": str(MASQUERADED_TTL),
-        "ONE_MORE": str(MASQUERADED_TTL + 1),
         "BOTH_MARKS": f"{marks.OWN | marks.RETURN:#x}",
         "UNMARK": marks.clearing(marks.OWN | marks.RETURN),
         "SERVICES_MAC": text_mac(SERVICES_MAC),

@@ -134,9 +134,12 @@ def test_a_container_that_calls_a_published_port_of_its_own_network_is_not_the_h
 def test_other_firewalls_see_only_the_listed_bits_and_none_leaves_the_host(lab2, scene):
     scene.policy("allow", "--from", "*", "--to", "*")
     scene.policy("isolate", "--ingress", "--egress")
+    calls = "meta l4proto { tcp, udp }"  # the kernel's own MLD reports have arbitrary marks
     for hook in HOOKS:
-        scene.foreign("filter", hook, 150, f"meta mark & {0xFFFF_FFFF ^ marks.ALL:#x} != 0 counter")
-    scene.foreign("filter", "postrouting", -300, 'oifname "eth0" meta mark != 0 counter')
+        scene.foreign("filter", hook, 150, f"{calls} meta mark & {0xFFFF_FFFF ^ marks.ALL:#x} != 0 counter")
+    scene.foreign(
+        "filter", "postrouting", -300, f'{calls} oifname "eth0" meta mark & {marks.ALL:#x} != 0 counter'
+    )
     scene.foreign("filter", "forward", 0, f"meta mark & {marks.RETURN:#x} != 0 counter")  # must match
     with closing(Server(scene.lan, "lan")):
         for _ in br_netfilter_modes(lab2):
