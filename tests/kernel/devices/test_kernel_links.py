@@ -272,7 +272,7 @@ def test_many_devices_go_together_and_nothing_else_goes(host):
 def test_devices_that_cannot_go_together_go_one_by_one(host, monkeypatch):
     """Somebody's device of a kind that the kernel does not delete is of the same group."""
     bring_up(host)
-    monkeypatch.setattr(secrets, "randbits", lambda _: 1 << 30)
+    monkeypatch.setattr(secrets, "choice", lambda _: 1 << 30)
     host.run("ip", "link", "set", "lo", "group", str(1 << 30))
     make_pair(host.kernel, host_end(0), PEER, mac(0), MTU)
     assert host.kernel.apply([DelLink(VETH), DelLink(VXLAN), DelLink(BRIDGE)]) == []
@@ -282,11 +282,11 @@ def test_devices_that_cannot_go_together_go_one_by_one(host, monkeypatch):
 def test_no_two_deletions_are_of_one_group(host, monkeypatch):
     """Whoever saw the number of one and put a device of his into it would lose it in the next."""
     drawn = []
-    monkeypatch.setattr(secrets, "randbits", lambda bits: drawn.append(bits) or len(drawn))
+    monkeypatch.setattr(secrets, "choice", lambda groups: drawn.append(len(groups)) or len(drawn))
     for _ in range(2):
         bring_up(host)
         assert host.kernel.apply([DelLink(VXLAN), DelLink(BRIDGE)]) == []
-    assert drawn == [31, 31]
+    assert drawn == [1 << 30, 1 << 30]
 
 
 def test_the_other_end_of_a_pair_is_born_in_the_namespace_of_a_process(host, make_netns):

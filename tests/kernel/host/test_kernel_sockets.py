@@ -84,7 +84,7 @@ def test_a_mapped_address_is_one_of_ipv4_and_a_socket_has_its_owner(here):
 def test_what_the_kernel_lacks_has_no_ports_and_all_else_is_asked_for(sockets, number):
     sockets.script.append(OSError(number, "no"))
     assert (listeners(), sockets.left_open()) == ([], [])
-    assert [struct.unpack_from("=BB2xI", each, 16) for each in sockets.opened[0].sends] == [
+    assert [struct.unpack_from("=BB2xI", each, 16) for link in sockets.opened for each in link.sends] == [
         (family, protocol, 1 << state)
         for protocol, state in ((TCP, 10), (UDP, 7), (132, 10))
         for family in (2, 10)

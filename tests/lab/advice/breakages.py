@@ -272,7 +272,7 @@ ON_HOSTS = {
         "host1: nft delete table arp site", "host1 drops ARP",
     ),
     "masquerade": nft(
-        "host1", "ip", "postrouting", "ip saddr {web} masquerade", "host1 rewrites .*masquerade", kind="nat", priority=100
+        "host1", "ip", "postrouting", "ip saddr {web} masquerade", "host1 rewrites .*masquerade", kind="nat", priority=0
     ),
     "ipv6 forwarding": sysctl("host1", "net.ipv6.conf.all.forwarding", 0, 1, "forwarding is 0", "web 2001:db8::fe"),
     "port's qdisc": qdisc("host2", "{db_port}", "pfifo limit 0", r"\(tc\) on host2's {db_port}"),
