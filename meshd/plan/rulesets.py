@@ -66,6 +66,9 @@ class Ruleset:
         self.name = name
         self.sets = sets
         self.chains = chains
+        # Returns an nft script that adds rules to the tables of the given name. Setting it does not recreate
+        # the tables, and neither does a release that lacks it. So the rules must be harmless to that release.
+        self.extension: Callable[[str], str] | None = None
         self.on_attach = on_attach
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone

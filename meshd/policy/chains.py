@@ -69,6 +69,8 @@ OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
 """By (direction, audit mode): the key of the nftables set element that counts such denied packets."""
 OVERFLOW = 7
 """The key of the nftables set element that counts the connections which got no lasting entry."""
+EXACT_REPLIES = 8
+"""The class of no peer. A bridge port that admits it gets the rules of hostreplies.py."""
 FIRST_CLASS = 0x10000
 """The lowest number that can identify a class of peers (remote ends that the policy treats alike).
 
@@ -243,6 +245,10 @@ _ROLE = """
 		[in request] $hairpin jump m_ask_own_$role
 		[out reply] $node jump m_ask_outside_$role
 		[out reply] $cls != $passes $node jump m_ask_own_$role
+"""
+
+# The end of the chain ``ask``, which hostreplies.py uses too.
+ASK_BY_ADDRESS = """\
 		$cls != $passes $cls set $peer map @m_who$v jump m_match_$role
 		$cls $passes return
 		$peer @m_services$v return
@@ -252,7 +258,9 @@ _ROLE = """
 		meta l4proto tcp $server_port 53 $server @m_resolvers$v $cls set $passes
 		[opened=in] $peer $name_server $cls set $passes
 	}
+"""
 
+_VERDICT = """
 	chain m_match_$role {
 		$device . $cls . meta l4proto . $server_port @m_ports_$opened $cls set $passes return
 		$device . $cls @m_all_$opened $cls set $passes return
@@ -298,13 +306,13 @@ _GROUP = """
 		update @m_$name$v { $key . th dport & 0 }
 	}
 """
-_PORTED = "{ tcp, udp, sctp }"
+PORTED = "{ tcp, udp, sctp }"
 
 
 def _role(way: str, version: int, opened: str) -> str:
     """Return the chains that judge packets in the direction ``way``, of connections in ``opened``."""
     return render(
-        _ROLE,
+        _ROLE + ASK_BY_ADDRESS + _VERDICT,
         words(way, version, opened)
         | masqueraded.conditions(way, version)
         | kubeproxy.conditions(way, version),
@@ -314,7 +322,7 @@ def _role(way: str, version: int, opened: str) -> str:
         client_port="th sport" if opened == way else "th dport",
         to_group=f"ether saddr . {words(way, version)['ip']} daddr",
         flooded="ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00",
-        ported=_PORTED,
+        ported=PORTED,
         audited=OUTCOMES[opened, True],
         dropped=OUTCOMES[opened, False],
     )
@@ -340,7 +348,7 @@ def _bridge_chains() -> str:
         said = words(IN, version)
         key = f"oifname . ether saddr . {said['ip']} daddr . meta l4proto"
         for name in ("audited_group", "dropped_group"):
-            text += render(_GROUP, said, name=name, key=key, ported=_PORTED)
+            text += render(_GROUP, said, name=name, key=key, ported=PORTED)
     for way in BACK:
         text += render(_WAY, words(way, 4) | kubeproxy.conditions(way, 4), udp4=words(way, 4)["flow"])
         for version in VERSIONS:

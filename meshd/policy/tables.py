@@ -10,7 +10,7 @@ from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, Netwo
 from meshd.plan import names
 from meshd.plan.elements import Element, Elements, key_fields
 from meshd.plan.rulesets import Ruleset
-from meshd.policy import groups, masqueraded
+from meshd.policy import groups, hostreplies, masqueraded
 from meshd.policy.chains import CHAINS, IN, OUT, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
@@ -149,6 +149,7 @@ class PolicyTables(Ruleset):
         for port, network in found.items():
             self.lost.setdefault(network, set()).add(port)
         for network in {*found.values()}:
+            self.extension = hostreplies.extension
             held = self.wanted() | {**inherited}  # elements that an earlier call kept are no longer inherited
             self.put(("lost", network), {each: held[each] for each in held if self._belongs(each, network)})
 
@@ -313,8 +314,12 @@ class PolicyTables(Ruleset):
         wanted = [self.key("watched", name)] if isolated else []
         wanted += (self.key(f"isolated_{way}", name) for way in isolated)
         wanted += (self.key(f"enforced_{way}", name) for way in enforced)
-        if OUT in isolated and (network := self._networks.get(endpoint.network)) and is_kubernetes(network):
+        is_pod = (network := self._networks.get(endpoint.network)) and is_kubernetes(network)
+        if OUT in isolated and is_pod:
             wanted.append(self.key("proxied", name))
+        if IN in isolated and not is_pod:
+            self.extension = hostreplies.extension
+            wanted.append(hostreplies.element(self, name))
         if IN in enforced:
             wanted.append(self.key("barred_in", name))
         if OUT in enforced:

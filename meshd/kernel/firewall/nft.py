@@ -7,7 +7,8 @@ elements are then read back, and any set that differs is rewritten by netlink.
 To recognise its rules even after a restart, the daemon adds an empty chain, the "seal". The chain's name
 holds two hashes: one of the ruleset text, and one of nft's listing of the tables that the text created. While
 the listing still has that hash, the rules are unchanged. The hash excludes handles, counters and set
-elements; elements are compared individually.
+elements; elements are compared individually. An extension (plan/rulesets.py) is not part of the text. Another
+empty chain has its hash.
 
 The tables are read again only when the kernel's transaction counter shows a change by another program.
 """
@@ -50,6 +51,7 @@ while tables from this cluster's former VXLAN port exist, so that the reconciler
 """
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
+_EXTENDED = PREFIX + "extended_"
 # The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
 _VARYING = ("handle", "elem", "count")
 _FAST_PATH = "_fast"
@@ -93,6 +95,8 @@ class Firewall:
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
+        self.extension = ""  # an nft script that adds to the tables; see ``extend``
+        self._extended = ""  # the chain that names the tables' extension, as last listed
         self._handles: list[
             int
         ] = []  # of our tables, as last listed; a table that is created anew has another
@@ -203,6 +207,18 @@ class Firewall:
         self._replace(text, elements)
         return True
 
+    def extend(self) -> None:
+        """Add ``extension`` to tables that lack it. Call ``current`` first. Raises KernelError."""
+        if not (self.extension and self._text) or self._extended == _EXTENDED + _hash(self.extension):
+            return
+        if self._extended:  # another version's
+            self._replace(self._text, self.elements)
+            return
+        epoch, self._epoch = self._epoch, None
+        self.socket.run(self._extension_script())
+        self._seal(self._text, self._families())
+        self._epoch = epoch
+
     def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
         """Add and delete nftables set elements in one transaction.
 
@@ -244,10 +260,18 @@ class Firewall:
         self._text, self.elements = "", {}
         if created := self._families():
             self._rewrite_wrong_sets(elements)
-            listing, _ = self._listing(created)
-            seal = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}"
-            self.socket.run(f"add chain {created[0]} {self.table} {seal}\n")
+            self._seal(text, created)
         self._text, self.elements, self._epoch = text, elements, epoch
+
+    def _seal(self, text: str, families: list[str]) -> None:
+        listing, old = self._listing(families)
+        chain = f"chain {families[0]} {self.table} {PREFIX}seal"
+        removal = f"delete {chain}_{old[0]}_{old[1]}\n" if old else ""
+        self.socket.run(f"{removal}add {chain}_{_hash(self._adapted(text))}_{listing}\n")
+
+    def _extension_script(self) -> str:
+        family = self._declared.findall(self.extension)[0]
+        return f"{self.extension}add chain {family} {self.table} {_EXTENDED}{_hash(self.extension)}\n"
 
     def _adapted(self, text: str) -> str:
         """Return a ruleset text without the dispensable statements that this kernel is known to lack."""
@@ -255,8 +279,9 @@ class Firewall:
 
     def _load(self, clear: str, text: str, elements: Elements) -> None:
         """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
+        extension = self._extension_script() if text and self.extension else ""
         try:
-            self.socket.run(clear + script(self._adapted(text), elements, self.table, self._sets))
+            self.socket.run(clear + script(self._adapted(text), elements, self.table, self._sets) + extension)
         except KernelError as error:
             if not self.socket.options.explain(error, text):
                 raise
@@ -326,7 +351,7 @@ class Firewall:
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
-        self._handles = []
+        self._handles, self._extended = [], ""
         for family in families:
             output = self.socket.listing(family, self.table)
             try:
@@ -336,6 +361,8 @@ class Firewall:
             for item in items:
                 ((kind, value),) = item.items()
                 self._handles += [value["handle"]] if kind == "table" else []
+                if kind == "chain" and value["name"].startswith(_EXTENDED):
+                    self._extended = value["name"]
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
                 if match and seal is None:
                     seal = (match[1], match[2])

@@ -55,6 +55,9 @@ class RulesetTables:
         if (chains := self._ruleset.chains) is not self._chains:
             self._chains, self._text = chains, self._ruleset.text(self._firewall.table)
             self._must_compare = True
+        if self._ruleset.extension and not self._firewall.extension:
+            self._firewall.extension = self._ruleset.extension(self._firewall.table)
+            self._must_compare = True
         existed = self._is_needed()
         puts = {element: data for element, data in changes.items() if data is not None}
         deletes = dict.fromkeys(changes.keys() - puts.keys(), b"")
@@ -156,6 +159,7 @@ class RulesetTables:
             return [self._display_name]
         puts = {element: data for element, data in wanted.items() if have.get(element) != data}
         deletes = {element: data for element, data in have.items() if element not in wanted}
+        self._firewall.extend()
         self._firewall.change(puts, deletes)
         return [self._name(element, data) for element, data in (puts | deletes).items()]
 
