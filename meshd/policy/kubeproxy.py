@@ -16,7 +16,7 @@ reply for a new flow. Replies are marked instead. They exist only if a request h
 ``forwarded``, ``ask_outside``, ``ask_own``: kube-proxy gives a NodePort's clients the address of the node
 that they call, so they would match the selector ``host``. That node sets a TTL by which the pod's node tells
 them apart, and judges them as an unknown outside address. Another TTL stands for a pod's call to itself.
-``ask_outside`` serves masqueraded clients on all other networks too (plan/clientaddress.py).
+``ask_outside`` serves masqueraded clients on all other networks too (hostreplies.py).
 """
 
 from collections.abc import Mapping

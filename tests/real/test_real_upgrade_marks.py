@@ -1,4 +1,4 @@
-"""The previous release uses other packet marks. An upgrade and a rollback lose no packet and leave no rule."""
+"""The previous release uses other packet marks. An upgrade and a rollback lose no packet and leave no active rule."""
 
 import shutil
 import threading
@@ -103,6 +103,8 @@ def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
     wait_for("the rules", NOTICED_S, lambda: str(rules(host)).count("fwmark") == 20)
     before = rules(host)
     swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, has_only_the_releases_rules)
+    nodes = ("nft", "list", "set", "bridge", "meshd_policy", "m_nodes4")
+    wait_for("the extension to be turned off", NOTICED_S, lambda: "elements" not in host.run(*nodes).stdout)
     for _ in range(2):  # an upgrade, and a plain restart
         swap(host, None, calls, lambda: rules(host) == before)
 

@@ -327,7 +327,7 @@ def test_doctor_finds_a_fault_on_the_way_to_a_container_and_traffic_flows_after_
     def findings():
         return [each for each in host.get("doctor") if each["check"] in ("routes", "tc")]
 
-    assert not findings()
+    wait_for("the previous case's warning to end", 60, lambda: not findings())
     try:
         site.run(case.script, check=True)
         wait_for("doctor reports it", 60, findings)
