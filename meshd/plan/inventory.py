@@ -169,7 +169,7 @@ ON_HOST = (
     ),
     *_own(
         Space.PACKET_PRIORITY,
-        (range(1, 8), "Intermediate results and counters of the policy"),
+        (range(1, 9), "Intermediate results and counters of the policy"),
         (priority(claims.FORWARDED_QUERY), "A DNS query that a container forwards"),
         (claims.HEALTH_CHECK_PRIORITY, "A health check"),
         (priority(claims.ACCEPTED_OUT), "A packet that the sender's policy has accepted"),
