@@ -65,12 +65,14 @@ class HostNames:
         routers, services = {}, {}
         for id_, names in owned.items():
             key = f"{self._table[id_].name}-{text_id(id_)[:12]}"
-            routers[key] = {
-                "entryPoints": [ENTRY_POINT],
-                "rule": " || ".join(f"Host(`{name}`)" for name in names),
-                "middlewares": [SHARED],
-                "service": key,
-            }
+            # Traefik prefers the longest rule. One rule for all names would outrank a route by path.
+            for number, name in enumerate(names, 1):
+                routers[key if number == 1 else f"{key}-{number}"] = {
+                    "entryPoints": [ENTRY_POINT],
+                    "rule": f"Host(`{name}`)",
+                    "middlewares": [SHARED],
+                    "service": key,
+                }
             services[key] = {"loadBalancer": {"servers": self._servers(id_), "serversTransport": SHARED}}
         # Traefik rejects an empty table, and ignores an empty configuration. The shared parts are therefore
         # always present, or the last route could never be removed.

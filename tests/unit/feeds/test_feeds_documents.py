@@ -88,7 +88,7 @@ async def test_a_route_leads_to_the_backends_that_take_connections(world):
     await manage.update(
         one.features.services.ctx, "web", ServiceUpdate(https=("WWW.example.com", "shop.example.com"))
     )
-    assert await routes(one) == {f"{SHOP} || Host(`www.example.com`)": urls(there)}
+    assert await routes(one) == {SHOP: urls(there), "Host(`www.example.com`)": urls(there)}
     await manage.update(one.features.services.ctx, "web", ServiceUpdate(https=()))
     assert await routes(one) == {}
 
@@ -101,7 +101,7 @@ async def test_the_older_service_keeps_a_contested_name_even_without_backends(wo
     assert await routes(one) == {SHOP: set(), "Host(`blog.example.com`)": urls(intruder)}
     assert "blue/web and red/web both claim the host name shop.example.com" in warning(one)
     await manage.remove(one.features.services.ctx, "blue/web")
-    assert await routes(one) == {f"Host(`blog.example.com`) || {SHOP}": urls(intruder)}
+    assert await routes(one) == {SHOP: urls(intruder), "Host(`blog.example.com`)": urls(intruder)}
     assert not warning(one)
 
 
