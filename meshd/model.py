@@ -328,6 +328,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     # "down" or "gone" if the endpoint's interface has lost its carrier or was deleted (state/readiness.py).
     link: Annotated[str, msgspec.Meta(max_length=16)] = ""
     pod_uid: Short = ""  # tells a Kubernetes pod from its predecessors of the same name
+    volume: Short = ""  # where a Docker container keeps data that stays on its host (services/volumes.py)
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):

@@ -16,7 +16,7 @@ from meshd.errors import BadRequest, MeshdError
 from meshd.model import Attachment, Endpoint, EndpointId, text_mac
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
-from meshd.services import labelspec
+from meshd.services import labelspec, volumes
 from meshd.services.table import declared_name
 from meshd.state import labels
 from meshd.state.labels import Labels
@@ -128,9 +128,11 @@ def _updated(called: ContainerFacts, known: Labels | None, declares: str, endpoi
         endpoint = msgspec.structs.replace(endpoint, declares=declares)
     name, service = called.name or endpoint.name, declared_name(endpoint)
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
+    data = (path for path, kind in called.mounts.items() if volumes.holds_data(path, bind=kind == "bind"))
     return msgspec.structs.replace(
         endpoint,
         name=name,
+        volume=min(data, default="")[: labels.LABEL_MAX_CHARS],
         aliases=tuple(aliases)[:ALIASES_MAX],
         labels=endpoint.labels if known is None else known,
         labels_pending=endpoint.labels_pending and known is None,

@@ -62,6 +62,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     container: str = ""  # the container's id, if it has labels that must be compared with its image's
     removed: bool = False  # whether that container has been removed
     existing: tuple[str, ...] | None = None  # the ids of all such containers, sent once per connection
+    mounts: dict[str, str] = {}  # the type of each writable named volume and bind mount, by its path
 
 
 class NetworkAttachment(msgspec.Struct, frozen=True):
@@ -119,6 +120,20 @@ class Image(msgspec.Struct, frozen=True):
     Config: Configuration | None = None
 
 
+class Mount(msgspec.Struct, frozen=True):
+    """A volume, bind mount or tmpfs."""
+
+    Type: str = ""
+    Name: str = ""
+    Destination: str = ""
+    RW: bool = False
+
+    @property
+    def persists(self) -> bool:
+        """Whether this is a writable bind mount or named volume. An anonymous volume has a random name."""
+        return self.RW and self.Type in ("bind", "volume") and not re.fullmatch("[0-9a-f]{64}", self.Name)
+
+
 class Container(msgspec.Struct, frozen=True):
     """GET /containers/ID/json; ``Name`` begins with a slash."""
 
@@ -129,6 +144,7 @@ class Container(msgspec.Struct, frozen=True):
     State: Status = Status()
     HostConfig: HostSettings = HostSettings()
     ResolvConfPath: str = ""
+    Mounts: list[Mount] | None = None
 
 
 class ContainerSummary(msgspec.Struct, frozen=True):
@@ -266,7 +282,7 @@ async def _inspect(path: str, container: str) -> _Running:
     endpoints = [
         ContainerFacts(
             each.EndpointID, *names_of(found, each), sandbox, labels, health, each.MacAddress, paused,
-            unhealthy, labelled,
+            unhealthy, labelled, mounts={m.Destination: m.Type for m in found.Mounts or () if m.persists},
         )
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID

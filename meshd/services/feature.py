@@ -31,6 +31,7 @@ from meshd.services.ports.watch import PortWatch
 from meshd.services.projects import Projects
 from meshd.services.routes import ROUTES
 from meshd.services.table import ServiceTable
+from meshd.services.volumes import Volumes
 from meshd.state.store import Change
 
 RECHECK_S = 10.0
@@ -62,6 +63,7 @@ class ServicesFeature(Feature):
         self.checker = Checker(cluster, partial(health.checks_of, table))
         self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
         self.projects = Projects(cluster, cluster.alarms, table)
+        self.volumes = Volumes(cluster, cluster.alarms)
         self.declarations = Declarations(table)
         self.declared = DeclaredServices(self.ctx, table, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
@@ -172,6 +174,7 @@ class ServicesFeature(Feature):
         def index_endpoint(change: Change) -> None:
             declarations.index(change)
             projects.index(change)
+            self.volumes.index(change)
             ports.endpoint_changed(change)
 
         def endpoint_changed(change: Change) -> None:
@@ -198,7 +201,12 @@ class ServicesFeature(Feature):
                 Kind.NETWORK: network_changed,
             },
             tasks=[checker.run, monitor.run],
-            jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S), Job(projects.review), Job(ports.check)],
+            jobs=[
+                Job(declared.apply, every_s=DECLARED_AGAIN_S),
+                Job(projects.review),
+                Job(self.volumes.review),
+                Job(ports.check),
+            ],
             routing=[ports.host_access.routes],
             on_stop=[partial(handover.at_stop, cluster, returns.routes, ports.host_access.routes)],
             rulesets=ports.rulesets,

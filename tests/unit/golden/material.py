@@ -197,6 +197,9 @@ ITEMS: dict[str, Item] = {
     "endpoint-pod": Item(
         Kind.ENDPOINT, b"\x7d" * 16, Version(1, 1, A), Endpoint(NET, A, "db-0.shop.pod", 9, (V4,), MAC, "eth0", pod_uid="6f1c2a9e"), origin=A, seq=25
     ),
+    "endpoint-volume": Item(
+        Kind.ENDPOINT, b"\xb7" * 16, Version(1, 1, A), Endpoint(NET, A, "shop-db-1", 9, (V4,), MAC, "eth", volume="/data"), origin=A, seq=26
+    ),
     "endpoint-declares": Item(
         Kind.ENDPOINT, b"\x3c" * 16, Version(1, 1, A), Endpoint(NET, A, "cart", 9, (V4,), MAC, "eth", declares="cart 80:80/tcp"), origin=A, seq=23
     ),

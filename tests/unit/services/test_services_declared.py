@@ -27,6 +27,7 @@ from meshd.services.declared import NOT_APPLIED
 from meshd.services.projects import SHARED_NAME
 from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate
+from meshd.services.volumes import SPLIT_DATA
 from meshd.state import compose
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -45,7 +46,17 @@ class Site:
             host.node.in_sync = lambda _now: True
 
     async def up(
-        self, host, label, of="shop/web", *, network="front", one_off=False, earlier=False, settle=True
+        self,
+        host,
+        label,
+        of="shop/web",
+        *,
+        network="front",
+        one_off=False,
+        earlier=False,
+        settle=True,
+        mounts=(),
+        more=(),
     ):
         """Start a container. With ``earlier``, its record is what an earlier version of meshd writes."""
         self.world.time += 1
@@ -56,7 +67,15 @@ class Site:
         labels = {compose.PROJECT: project, compose.SERVICE: service, compose.ONE_OFF: str(one_off)}
         labels |= {"meshd.service": label} if label else {}
         await Describer(host).apply(
-            [ContainerFacts(str(number), f"{project}-{number}", (service,), labels=labels)]
+            [
+                ContainerFacts(
+                    str(number),
+                    f"{project}-{number}",
+                    (service,),
+                    labels=labels | dict(more),
+                    mounts=dict(mounts),
+                )
+            ]
         )
         if earlier:
             await amend.update(host, id_, lambda endpoint: replace(endpoint, declares=None))
@@ -77,6 +96,7 @@ class Site:
         for host in self.world.hosts * 2:
             await host.features.services.declared.apply()
             await host.features.services.projects.review()
+            host.features.services.volumes.review()
 
     def service(self, name="web", host=None):
         return next(
@@ -401,3 +421,42 @@ async def test_a_project_keeps_the_short_name_of_its_own_container_beside_anothe
         own,
         service,
     ]
+
+
+DATA = {"/data": "volume"}
+
+
+@pytest.mark.parametrize("label", ["", "5432"])
+async def test_a_service_with_data_on_two_hosts_is_reported_until_one_is_removed_or_it_is_meant(site, label):
+    await site.up(site.one, label, "shop/db", mounts=DATA)
+    await site.up(site.one, label, "shop/db", mounts=DATA)
+    await site.up(site.two, label, "shop/db", mounts=DATA, one_off=True)
+    await site.up(site.two, "", "blog/db", mounts=DATA)
+    assert not site.alarm(SPLIT_DATA)
+    moved = await site.up(site.two, label, "shop/db", mounts=DATA)
+    for host in site.world.hosts:
+        assert "service shop/db runs on host1, host2 with a volume at '/data'" in site.alarm(SPLIT_DATA, host)
+    await site.down(moved)
+    assert not site.alarm(SPLIT_DATA)
+    await site.up(site.two, label, "shop/db", mounts=DATA, more={"meshd.label.volumes": "per-host"})
+    assert not site.alarm(SPLIT_DATA)
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "reported"),
+    [
+        ("/srv/uploads", "volume", True),
+        ("/etcd", "volume", True),
+        ("/var/lib/mysql", "bind", True),
+        ("/usr/share/elasticsearch/data", "bind", True),
+        ("/var/cache/nginx", "volume", False),
+        ("/etc/nginx/conf.d", "volume", False),
+        ("/usr/share/nginx/html", "bind", False),
+        ("/data/config.yml", "bind", False),
+        ("/var/run/docker.sock", "bind", False),
+    ],
+)
+async def test_only_mounts_for_data_are_reported(site, path, kind, reported):
+    for host in (site.one, site.two):
+        await site.up(host, "", mounts={path: kind})
+    assert bool(site.alarm(SPLIT_DATA)) == reported
