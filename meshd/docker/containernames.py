@@ -37,9 +37,11 @@ from meshd.endpoints.propagation import Propagation
 from meshd.errors import MeshdError
 from meshd.model import EndpointId
 from meshd.networks import networks
+from meshd.plan.source_routing import Way
 from meshd.policy.records import Policies
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.services.replyroutes import ReplyRoutes
 from meshd.services.table import ServiceTable
 
 log = structlog.get_logger("meshd.docker")
@@ -76,6 +78,7 @@ class ContainerNames:
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = Requesters(cluster, endpoint_ctx, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
+        self._reply_routes = ReplyRoutes(cluster, cluster.alarms, service_table, self._add_routes)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
 
@@ -88,6 +91,7 @@ class ContainerNames:
         direct = self._cluster.settings.docker.names
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.proxies.run)
+            nursery.start_soon(self._reply_routes.run)
             if direct:
                 nursery.start_soon(self._repeat, self._follow_engine, True)
             await self._repeat(self._follow_helper, not direct)
@@ -177,6 +181,16 @@ class ContainerNames:
         finally:
             self.proxies.note_helper_unreachable()
 
+    async def _add_routes(self, key: str, ways: list[Way]) -> str:
+        if self.proxies.link is None:
+            return "the unit meshd-docker-names does not answer"
+        try:
+            with trio.fail_after(engine.ANSWER_S):
+                await self.proxies.link.ask("route", msgspec.json.encode((key, ways)).decode())
+        except (helperlink.HelperError, trio.TooSlowError) as error:
+            return engine.describe_error(error)
+        return ""
+
     async def describe_early(self, id_: EndpointId, network: str, endpoint: str) -> None:
         """Give a starting container's endpoint its names and labels, if the network's policy needs them.
 
@@ -207,6 +221,7 @@ class ContainerNames:
         described = [await self._labels.complete(each) for each in container if each.endpoint]
         endpoints = await self.describer.apply(described)
         if endpoints and described[0].sandbox:
+            self._reply_routes.container_changed(endpoints, described[0].sandbox[1], len(described))
             self.proxies.reported(endpoints, described[0].sandbox)
         await self.requesters.described(container, endpoints)
         await self._labels.update(container)

@@ -5,6 +5,7 @@
     listeners KEY   pass the listening sockets, once the queries are intercepted
     udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
     probe KEY       pass a socket whose queries are treated like the container's own
+    route JSON      add source routing to a container (services/replyroutes.py)
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries
     resolvers KEY   list the name servers in the container's resolv.conf
@@ -32,7 +33,10 @@ import trio
 
 from meshd.docker import engine, helperlink, joining, sandboxes, starts
 from meshd.docker.helperlink import Described, EngineState, HelperError, Reply, Request
-from meshd.docker.intercept import Interception, identity
+from meshd.docker.intercept import Interception, identity, netlink_in
+from meshd.errors import KernelError
+from meshd.kernel.devices.inside import add_source_routing
+from meshd.plan.source_routing import Way
 
 POLL_S = 0.002
 APPEAR_S = 30.0  # how long "await" waits for a namespace
@@ -82,7 +86,7 @@ class DnsHelper:
             try:
                 words = await self._execute(request, sockets)
                 reply = Reply(request.id, words=words)
-            except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
+            except (*engine.UNANSWERED, trio.TooSlowError, HelperError, KernelError) as error:
                 reply = Reply(request.id, engine.describe_error(error))
             await self._send(reply, [stack.enter_context(each) for each in sockets])
 
@@ -104,6 +108,10 @@ class DnsHelper:
             return await joining.answer(self._engine, request.subject, is_up=self._is_connected)
         if verb == "release":
             self._release(key)
+        elif verb == "route":
+            key, ways = msgspec.json.decode(request.subject, type=tuple[str, list[Way]])
+            with contextlib.closing(netlink_in(key)) as link:
+                await trio.to_thread.run_sync(add_source_routing, link, ways)
         elif verb in ("intercept", "await"):
             self._release(key)
             self._awaited[key] = (

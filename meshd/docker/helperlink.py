@@ -21,7 +21,7 @@ SOCKETS_MAX = 2  # per message
 
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
-    "installation", "survey", "locked", "hold", "finish", "joining",
+    "installation", "survey", "locked", "hold", "finish", "joining", "route",
 ]  # fmt: skip
 
 

@@ -18,6 +18,7 @@ import socket
 from collections.abc import Iterator
 
 from meshd.kernel.firewall import ownedtable
+from meshd.kernel.netlink.netlink import Netlink
 from meshd.plan.claims import DOCKER_QUERY, DOCKER_QUERY_PRIORITY
 from meshd.plan.names import DOCKER_RESOLVER
 
@@ -96,6 +97,12 @@ class Interception:
     def close(self) -> None:
         """Delete the table, and then close the sockets."""
         self._open.close()
+
+
+def netlink_in(key: str) -> Netlink:
+    """Open a routing socket in the namespace at ``key``. Raises OSError, KernelError."""
+    with _in_namespace(key):
+        return Netlink()
 
 
 @contextlib.contextmanager

@@ -89,16 +89,18 @@ def source_routes(
     resolvers: Sequence[str] = (),
     *,
     shared: bool = False,
+    udp_ports: Iterable[tuple[int, int]] = (),
 ) -> Iterator[Way]:
     """Yield an endpoint's routing table and rules for each IP family in which it has a default route.
 
     ``gateways`` holds pairs of IP version and gateway. ``resolvers`` are the addresses whose DNS queries this
     host redirects to its name server. ``shared`` means that the container has another interface on the same
-    network, in which case a family gets a table and rules even without a default route.
+    network, in which case a family gets a table and rules even without a default route. ``udp_ports`` are the
+    port ranges, as (first, last), at which the endpoint serves published UDP services.
     """
     table = FIRST_CONTAINER_TABLE + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     published = [one for one in parse_known(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
-    udp = sorted({(one.inner, one.inner + one.count - 1) for one in published})
+    udp = sorted({(one.inner, one.inner + one.count - 1) for one in published}.union(udp_ports))
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
     outward = dict(gateways)
     for version, source in sorted(mine.items()):

@@ -1,19 +1,23 @@
 """Builds the netlink messages that configure an endpoint's device inside its container.
 
 The daemon never enters the namespace. A short-lived root process, the CNI executable or `meshctl attach`,
-sends the messages one by one (cli/meshcni/plugin.py).
+sends the messages one by one (cli/meshcni/plugin.py). Under Docker, the helper unit adds source routing.
 """
 
+import errno
 import ipaddress
 import socket
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshd.errors import BadRequest
+from msgspec.structs import replace
+
+from meshd.errors import BadRequest, KernelError
 from meshd.kernel.devices import linkdump, linkwrite, shaping
 from meshd.kernel.devices.linkdump import IFF_UP, IFLA_ADDRESS, RTM_NEWLINK
 from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.rows import addresses, hostroutes, rules
 from meshd.kernel.rows.rules import RTM_DELRULE, RTM_NEWRULE
 from meshd.plan import names
@@ -211,6 +215,26 @@ def source_routing_steps(
             for way in some:
                 steps += _source_route_steps(way, ifname, there)
     return steps
+
+
+def add_source_routing(link: Netlink, ways: Sequence[Way]) -> None:
+    """Add source routing for those addresses of a running container whose interface lacks the default route.
+
+    ``link`` is a socket in the container. Nothing is deleted, so a repeated call disturbs no traffic. The
+    rules for DNS queries are left out. Raises KernelError.
+    """
+    dumps = addresses.dump_request(), hostroutes.dump_request(socket.AF_UNSPEC, hostroutes.RT_TABLE_MAIN)
+    there = parse_state(b"", *(b"".join(link.dump(each)) for each in dumps))
+    for way in ways:
+        source = ipaddress.ip_address(way.rules[0].source)
+        if source.packed not in there.interfaces:
+            raise KernelError(f"no interface has the address {source}")
+        if _is_way_out(way.version, (), there._replace(ifindex=there.interfaces[source.packed])):
+            continue
+        steps = _source_route_steps(replace(way, query_rules=[]), "", there)
+        for error in link.transact([step.message for step in steps if not step.optional]):
+            if error is not None and error.errno != errno.EEXIST:
+                raise error
 
 
 def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) -> bool:
