@@ -14,7 +14,7 @@ from meshd.model import EndpointId, Service
 from meshd.plan import portranges
 from meshd.runtime.tables import Tables
 from meshd.services import labelspec
-from meshd.state import labels
+from meshd.state import compose, labels
 from meshd.state.names import names_of
 
 EXAMINED_MAX = 3
@@ -67,6 +67,8 @@ def missing(tables: Tables, service: Service, symptom: str) -> Fault:
     if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
         remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
     for endpoint in () if by_label else endpoints:
+        if compose.origin(endpoint.labels).one_off:  # never a backend, whatever its labels
+            continue
         present = endpoint.labels if service.selector else [*names_of(endpoint)]
         if similar := labels.mistyped(service.selector or [service.name], present):
             what += f", but {endpoint.name} has {'' if service.selector else 'the name '}{','.join(similar)}"

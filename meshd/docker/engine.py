@@ -38,7 +38,8 @@ FILTERS = (
 LABEL_PREFIX = "meshd."
 COMPOSE_SERVICE, COMPOSE_ONE_OFF = compose.SERVICE, compose.ONE_OFF
 COMPOSE_LABELS = (compose.SERVICE, compose.PROJECT)
-COMPOSE_HASH = "com.docker.compose.config-hash"  # a label that Compose sets on containers, but not on images
+COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose 1.29 omits it for `compose run`
+COMPOSE_MARKS = {COMPOSE_HASH, COMPOSE_ONE_OFF}  # the labels that Compose sets on containers, but not images
 # Limits on the labels passed on for one container. The daemon later applies stricter ones.
 LABELS_MAX, LABEL_MAX_CHARS = 64, 1024
 HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
@@ -300,7 +301,7 @@ async def labels_of(path: str, container: Container) -> dict[str, str] | None:
 
 def _is_labelled(labels: dict[str, str] | None) -> bool:
     """Return whether a container's labels, including those from its image, may concern meshd."""
-    return any(key == COMPOSE_HASH or key.startswith(LABEL_PREFIX) for key in labels or {})
+    return any(key in COMPOSE_MARKS or key.startswith(LABEL_PREFIX) for key in labels or {})
 
 
 async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
@@ -322,10 +323,9 @@ def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dic
         return None
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
     # If Compose created the container, accept Compose's labels even if the image has the same ones, as images
-    # built by Compose do. Only a container that Compose created has a COMPOSE_HASH label that is not from its
-    # image.
+    # built by Compose do. Only a container that Compose created has COMPOSE_MARKS of its own.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
-    found = found if COMPOSE_HASH in own else {}
+    found = found if COMPOSE_MARKS & own.keys() else {}
     found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}
     first = itertools.islice(found.items(), LABELS_MAX)
     return {key[:LABEL_MAX_CHARS]: value[:LABEL_MAX_CHARS] for key, value in first}

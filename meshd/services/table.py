@@ -35,6 +35,8 @@ def selects(service: Service, endpoint: Endpoint) -> bool:
     """Return whether an endpoint is one of the service's backends. A --host-access endpoint never is."""
     if endpoint.network != service.network or endpoint.ifname == names.host(service.network):
         return False
+    if compose.origin(endpoint.labels).one_off:  # it has its service's labels, but runs another command
+        return False
     if service.selector:
         return labels.matches(endpoint.labels, service.selector)
     if service.name not in names_of(endpoint):  # a container has the service that it declares as an alias

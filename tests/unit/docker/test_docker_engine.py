@@ -151,6 +151,7 @@ def described(canned, monkeypatch, *, labels=None, image=None, events=(), **conf
 
 
 COMPOSED = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_HASH: "1"}
+ONE_OFF = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_ONE_OFF: "True"}
 
 
 @pytest.mark.parametrize(
@@ -161,9 +162,12 @@ COMPOSED = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_HASH: "1"}
         ({"meshd.label.app": "web"}, {"meshd.label.app": "db"}, {"meshd.label.app": "web"}),
         (COMPOSED, {engine.COMPOSE_SERVICE: "web"}, {engine.COMPOSE_SERVICE: "web"}),
         (COMPOSED, COMPOSED, {}),
+        (ONE_OFF, {}, ONE_OFF),
+        (ONE_OFF, ONE_OFF, {}),
         ({"meshd.label.app": "web"}, None, None),
     ],
-    ids=["own", "inherited", "overridden", "built by Compose", "poses as Compose", "unreadable image"],
+    ids=["own", "inherited", "overridden", "built by Compose", "poses as Compose", "one-off of Compose 1.29",
+         "poses as one-off", "unreadable image"],
 )  # fmt: skip
 async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
     canned, monkeypatch, labels, image, passed

@@ -460,3 +460,12 @@ async def test_only_mounts_for_data_are_reported(site, path, kind, reported):
     for host in (site.one, site.two):
         await site.up(host, "", mounts={path: kind})
     assert bool(site.alarm(SPLIT_DATA)) == reported
+
+
+@pytest.mark.parametrize("selector", [(), (f"{compose.SERVICE}=web",)], ids=["alias", "selector"])
+async def test_a_service_created_by_hand_skips_one_off_containers(site, selector):
+    await manage.create(site.one.features.services.ctx, ServiceRequest("front", "web", ("80",), selector))
+    await site.up(site.one, "", one_off=True)
+    assert "mistyped" not in backends.missing(site.one, site.service(), "refused").remedy
+    web = await site.up(site.two, "")
+    assert site.backends() == {web}
