@@ -5,12 +5,23 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.docker.engine import COMPOSE_LABELS, COMPOSE_ONE_OFF, COMPOSE_SERVICE, LABEL_PREFIX, ContainerFacts
+from meshd.docker.engine import COMPOSE_LABELS, FOR_MESHD, LABEL_MAX_CHARS, ContainerFacts
 from meshd.errors import BadRequest
+from meshd.feeds import prometheus
 from meshd.model import EndpointId, Network
 from meshd.services import labelspec
 from meshd.services.labelspec import Declaration
-from meshd.state import labels
+from meshd.state import compose, labels
+
+CORRECT = "correct the label and recreate the container"
+CONNECT = "connect the container to a meshd network, or label the container whose network it shares instead"
+
+
+class Problem(NamedTuple):
+    """Why a container's label has no effect, and what to do about it."""
+
+    what: str
+    hints: tuple[str, ...] = (CORRECT,)
 
 
 class LabelEffects(NamedTuple):
@@ -18,7 +29,7 @@ class LabelEffects(NamedTuple):
 
     labels: dict[str, str]  # the labels to set on all of the container's endpoints
     services: dict[EndpointId, Declaration]
-    problems: list[str]  # a message for each label that has no effect
+    problems: list[Problem]  # one for each label that has no effect
     invalid: bool  # whether the service label is among those
 
 
@@ -27,28 +38,36 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
 
     ``networks`` maps each of the container's endpoints to its network.
     """
-    compose = {key: given[key] for key in COMPOSE_LABELS if key in given}
-    one_off = given.get(COMPOSE_ONE_OFF) == "True"
-    compose |= {COMPOSE_ONE_OFF: "True"} if one_off else {}
-    valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
-    problems += [
-        f"label {key[:80]!r} is unknown; meshd reads {labelspec.LABEL} and {labels.CONTAINER_PREFIX}KEY"
-        for key in given
-        if key.startswith(LABEL_PREFIX)
-        and key != labelspec.LABEL
-        and not key.startswith(labels.CONTAINER_PREFIX)
-    ]
-    services, invalid = {}, False
-    # Skip containers of `docker compose run`: they have the service's labels, but run another command.
-    if labelspec.LABEL in given and not one_off:
+    one_off = given.get(compose.ONE_OFF) == "True"
+    valid, services, problems = {}, {}, {}
+    for key, value in given.items():
         try:
-            services = _services_by_endpoint(
-                labelspec.parse(given[labelspec.LABEL], given.get(COMPOSE_SERVICE, "")), networks
-            )
+            if FOR_MESHD.match(key) and not networks:
+                problems[key] = Problem(f"{quoted(key, value)} needs a meshd network", (CONNECT,))
+            elif key == labelspec.LABEL:
+                if len(value) >= LABEL_MAX_CHARS:  # engine.py has cut it off
+                    raise BadRequest(f"it has more than {LABEL_MAX_CHARS - 1} characters")
+                declaration = labelspec.parse(value, given.get(compose.SERVICE, ""))
+                # A container of `docker compose run` has the service's labels, but runs another command.
+                services = {} if one_off else _services_by_endpoint(declaration, networks)
+            elif (name := key.removeprefix(labels.CONTAINER_PREFIX)) != key:
+                labels.check_label(name, value)
+                valid[name] = value
+                prometheus.check_label(name, value)
+            elif FOR_MESHD.match(key):
+                known = f"meshd reads {labelspec.LABEL} and {labels.CONTAINER_PREFIX}KEY"
+                raise BadRequest(f"{key[:80]!r} is unknown", known)
         except BadRequest as error:
-            problems.append(f"label {labelspec.LABEL}: {error.what} ({error.hint})")
-            invalid = True
-    return LabelEffects(valid, services, problems, invalid)
+            problems[key] = Problem(f"{quoted(key, value)}: {error.what}", (error.hint, CORRECT))
+    origin = {key: given[key] for key in COMPOSE_LABELS if key in given and networks}
+    origin, errors = labels.split_invalid(origin | ({compose.ONE_OFF: "True"} if one_off else {}))
+    found = [*problems.values(), *map(Problem, errors)]
+    return LabelEffects(valid | origin, services, found, labelspec.LABEL in problems)
+
+
+def quoted(key: str, value: str) -> str:
+    """Show a label in a message."""
+    return f"label {f'{key}={value}'[:200]!r}"
 
 
 def without_service(facts: ContainerFacts, network: Network) -> ContainerFacts:
@@ -78,7 +97,7 @@ def _services_by_endpoint(
     if not ids:
         raise BadRequest(
             f"the container is not on network {declaration.network[:80]}",
-            "connect the container to that network",
+            "connect the container to that network, unless the label is wrong",
         )
     first, *others = sorted(ids, key=lambda id_: (networks[id_].internal, networks[id_].name))
     unpublished = declaration._replace(settings=declaration.settings._replace(published=()))

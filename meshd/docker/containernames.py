@@ -3,7 +3,7 @@
 Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
 
 Access to Docker's socket is equivalent to root, so the network-facing daemon does not have it. A separate
-program reads the names (namesender.py). When the first Docker endpoint appears, the daemon connects to that
+program reads the names (namesender.py). When the first Docker network appears, the daemon connects to that
 program's socket, and systemd starts it. If the setting [docker] names is on, the daemon reads the names
 itself. A driver call waits for the names only on a network with a policy, and only briefly (joining.py).
 
@@ -35,7 +35,7 @@ from meshd.docker.requesters import Requesters
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.propagation import Propagation
 from meshd.errors import MeshdError
-from meshd.model import EndpointId
+from meshd.model import EndpointId, Kind
 from meshd.networks import networks
 from meshd.plan.source_routing import Way
 from meshd.policy.records import Policies
@@ -58,7 +58,7 @@ RESTART = "systemctl restart meshd"
 class ContainerNames:
     """Keeps endpoints' names up to date with Docker's, and keeps the helper unit connected.
 
-    ``run`` waits for the event ``wanted``, which is set once this host has a Docker endpoint.
+    ``run`` waits for the event ``wanted``, which is set once this host has a Docker network or endpoint.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class ContainerNames:
     ) -> None:
         self._policies = policies
         self._propagation = propagation
-        self._cluster = cluster
+        self._cluster, self._socket = cluster, Path(cluster.settings.host.run_dir, SOCKET)
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
@@ -118,6 +118,8 @@ class ContainerNames:
     def review(self) -> None:
         """Raise the alarm docker-names if Docker's containers have been without names for a while."""
         cluster, now = self._cluster, trio.current_time()
+        if any(cluster.store.live(Kind.DOCKER_NETWORK)) and self._socket.exists():
+            self.wanted.set()  # containers that were meant to join the network may have labels to report
         # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
         has_docker = any(each.owner.startswith(f"{OWNER}/") for each in cluster.attachments.values())
         alarm = self._alarm() if has_docker else None
@@ -166,7 +168,7 @@ class ContainerNames:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with trio.socket.from_stdlib_socket(ours) as channel, theirs:
-                async with await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET))) as stream:
+                async with await trio.open_unix_socket(str(self._socket)) as stream:
                     await helperlink.send(stream.socket, b"\n", [theirs])
                     theirs.close()
                     async with (
@@ -218,7 +220,7 @@ class ContainerNames:
         if self._failure is not None:
             self._failure = None
             self.review()
-        described = [await self._labels.complete(each) for each in container if each.endpoint]
+        described = [await self._labels.complete(each) for each in container]
         endpoints = await self.describer.apply(described)
         if endpoints and described[0].sandbox:
             self._reply_routes.container_changed(endpoints, described[0].sandbox[1], len(described))

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -10,10 +9,11 @@ import structlog
 from meshd.alarms import AlarmKind
 from meshd.docker import containerlabels
 from meshd.docker.binding import OWNER
+from meshd.docker.containerlabels import Problem, quoted
 from meshd.docker.engine import ALIASES_MAX, ContainerFacts
 from meshd.endpoints import amend
 from meshd.errors import BadRequest, MeshdError
-from meshd.model import Attachment, Endpoint, EndpointId, text_mac
+from meshd.model import Attachment, Endpoint, EndpointId, text_first, text_mac
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.services import labelspec, volumes
@@ -25,19 +25,12 @@ from meshd.state.readiness import Health
 log = structlog.get_logger("meshd.docker")
 
 BAD_LABEL = AlarmKind("docker-labels", check="names")
-
-
-class _Problem(NamedTuple):
-    """Why a container's label has no effect, and what to do about it."""
-
-    what: str
-    hint: str = "correct the label and recreate the container"
-
-
-UNVERIFIED = _Problem(
+SHOWN_MAX = 10  # limit on the problems, and on the containers with each, that the alarm lists
+UNVERIFIED = Problem(
     "its labels are ignored, because Docker does not report its image's labels",
-    "pull or build the image if it was removed, and recreate the container",
+    ("pull or build the image if it was removed, and recreate the container",),
 )
+INHERITED = ("remove the label from the image, and set it on the container if you want it",)
 
 
 def may_be_dockers(attachment: Attachment) -> bool:
@@ -50,7 +43,8 @@ class Describer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._problems: dict[EndpointId, _Problem] = {}
+        # By container id: the container's name, its endpoints on meshd's networks, and its labels' problems.
+        self._reports: dict[str, tuple[str, list[EndpointId], list[Problem]]] = {}
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
         self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
@@ -61,26 +55,27 @@ class Describer:
         """
         cluster = self._cluster
         found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
-        if not found:
+        if (container := next(iter(found.values() or described), None)) is None:
             return []
-        container = next(iter(found.values()))
-        self.paused = {k: v for k, v in self.paused.items() if k in cluster.endpoints and k not in found}
-        self.paused |= dict.fromkeys(found, container.paused) if container.paused else {}
-        self.unhealthy = {
-            k: v for k, v in self.unhealthy.items() if k in cluster.endpoints and k not in found
-        }
-        self.unhealthy |= dict.fromkeys(found, container.unhealthy) if container.unhealthy else {}
+        if container.existing is not None:
+            self._reports = {k: v for k, v in self._reports.items() if k in container.existing}
+        for names, name in ((self.paused, container.paused), (self.unhealthy, container.unhealthy)):
+            for id_ in [each for each in names if each in found or each not in cluster.endpoints]:
+                del names[id_]
+            names.update(dict.fromkeys(found, name) if name else {})
         on = {id_: cluster.endpoints[id_].network for id_ in found}
         networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
         meaning = containerlabels.interpret(container.labels or {}, networks)
-        problems = [UNVERIFIED] if container.labels is None else [*map(_Problem, meaning.problems)]
+        problems = [UNVERIFIED] if container.labels is None and found else meaning.problems
+        for label in container.inherited.items():
+            problems.append(Problem(f"{quoted(*label)} is ignored, because the image has it", INHERITED))
         for id_, called in found.items():
             if (endpoint := cluster.endpoints.get(id_)) is None:
                 continue
             try:  # labels already on the endpoint (from --driver-opt) override the container's labels
                 merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
             except BadRequest as error:
-                merged, problems = None, [_Problem(error.what), *problems]
+                merged, problems = None, [Problem(error.what), *problems]
             service = meaning.services.get(id_)
             declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
             declares = labelspec.text(service.name, service.settings) if service else declares
@@ -90,21 +85,27 @@ class Describer:
             except MeshdError as error:
                 log.info("could not name the container's endpoint", container=called.name, error=error.what)
         # A problem can end while the container runs, for example when it is connected to another network.
-        self._problems = {id_: each for id_, each in self._problems.items() if id_ not in found}
-        if problems:
-            self._problems |= dict.fromkeys(found, problems[0])
-        self.review()
+        self._reports.pop(container.container, None)
+        if problems and (found or (container.running and container.health != Health.STOPPING)):
+            name = container.running or container.name
+            self._reports[container.container] = name, [*found], [*dict.fromkeys(problems)]
+        if found:  # otherwise, leave it to the periodic job: the container may have just exited
+            self.review()
         return [*found]
 
     def review(self) -> None:
-        """Raise the docker-labels alarm if a running container has an unusable label, or else clear it."""
-        endpoints = self._cluster.endpoints
-        self._problems = {id_: each for id_, each in self._problems.items() if id_ in endpoints}
-        alarms = (
-            BAD_LABEL(f"container {endpoints[id_].name}: {problem.what}", problem.hint)
-            for id_, problem in self._problems.items()
-        )
-        self._cluster.alarms.update(BAD_LABEL, next(alarms, None))
+        """Raise the docker-labels alarm if running containers have unusable labels, or else clear it."""
+        names: dict[Problem, list[str]] = {}
+        for name, endpoints, problems in sorted(self._reports.values()):
+            if not endpoints or any(id_ in self._cluster.endpoints for id_ in endpoints):
+                for problem in problems:
+                    names.setdefault(problem, []).append(name)
+        shown, count = [*names][:SHOWN_MAX], sum(map(len, names.values()))
+        parts = [f"container {text_first(names[each], SHOWN_MAX)}: {each.what}" for each in shown]
+        total = f"{count} labels have no effect{', among them' * (len(names) > SHOWN_MAX)}: " * (count > 1)
+        hints = dict.fromkeys(hint for each in shown for hint in each.hints if hint)
+        alarm = BAD_LABEL(total + "; ".join(parts), "; ".join(hints))
+        self._cluster.alarms.update(BAD_LABEL, alarm if names else None)
 
     def _endpoint(self, called: ContainerFacts) -> EndpointId | None:
         """Find an endpoint by Docker's id. If meshd has lost that id with its state, find it by its MAC."""

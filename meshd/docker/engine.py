@@ -31,11 +31,13 @@ ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 FILTERS = (
-    '{"type":["network","container"],'
-    '"event":["create","destroy","connect","start","rename","health_status","pause","unpause","kill","die"]}'
+    '{"type":["network","container"],"event":["create","destroy","connect","disconnect",'
+    '"start","rename","health_status","pause","unpause","kill","die"]}'
 )
 
-LABEL_PREFIX = "meshd."
+# The keys of labels that are meant for meshd, including misspelt ones, which the daemon reports.
+FOR_MESHD = re.compile(r"\W*meshd(\.|[\W_]?(service|label))", re.IGNORECASE)
+RUNNING = ("running", "paused")  # the states of a container that has processes
 COMPOSE_SERVICE, COMPOSE_ONE_OFF = compose.SERVICE, compose.ONE_OFF
 COMPOSE_LABELS = (compose.SERVICE, compose.PROJECT)
 COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose 1.29 omits it for `compose run`
@@ -49,7 +51,7 @@ SIGRTMIN = 34  # Docker's number for SIGRTMIN, which may differ from that of thi
 class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of an endpoint's container, or news about containers that have no endpoint."""
 
-    endpoint: str  # Docker's id for the endpoint; "" if the facts are only meant for labelstore.py
+    endpoint: str  # Docker's id for the endpoint; "" if the container has none
     name: str = ""  # the endpoint's new name, or "" to keep its current name
     aliases: tuple[str, ...] = ()
     sandbox: tuple[str, str] | None = None  # the container's id, and the path of its network namespace
@@ -64,6 +66,8 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     removed: bool = False  # whether that container has been removed
     existing: tuple[str, ...] | None = None  # the ids of all such containers, sent once per connection
     mounts: dict[str, str] = {}  # the type of each writable named volume and bind mount, by its path
+    running: str = ""  # the container's name in Docker, if the container runs
+    inherited: dict[str, str] = {}  # the labels for meshd that are ignored, because the image has them
 
 
 class NetworkAttachment(msgspec.Struct, frozen=True):
@@ -113,6 +117,7 @@ class Status(msgspec.Struct, frozen=True):
 
     Health: HealthResult | None = None
     Paused: bool = False
+    Status: str = ""
 
 
 class Image(msgspec.Struct, frozen=True):
@@ -125,14 +130,9 @@ class Mount(msgspec.Struct, frozen=True):
     """A volume, bind mount or tmpfs."""
 
     Type: str = ""
-    Name: str = ""
+    Name: str = ""  # 64 random hex digits for an anonymous volume
     Destination: str = ""
     RW: bool = False
-
-    @property
-    def persists(self) -> bool:
-        """Whether this is a writable bind mount or named volume. An anonymous volume has a random name."""
-        return self.RW and self.Type in ("bind", "volume") and not re.fullmatch("[0-9a-f]{64}", self.Name)
 
 
 class Container(msgspec.Struct, frozen=True):
@@ -153,6 +153,7 @@ class ContainerSummary(msgspec.Struct, frozen=True):
 
     Id: str
     ImageID: str = ""
+    State: str = ""
     Labels: dict[str, str] | None = None
 
 
@@ -195,7 +196,7 @@ class _Running(NamedTuple):
         endpoints = [msgspec.structs.replace(each, health=self.health, paused="") for each in self.endpoints]
         return self._replace(endpoints=endpoints)
 
-    def signalled(self, number: str) -> list[ContainerFacts]:
+    def signalled(self, number: str | None) -> list[ContainerFacts]:
         """If this signal stops the container, return its endpoints marked STOPPING. Otherwise return []."""
         if number not in (f"{self.stop_signal:d}", f"{signal.SIGKILL:d}"):
             return []
@@ -206,7 +207,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
-    container is started, connected, renamed, paused, unpaused or signalled, or its health changes. A
+    container is started, (dis)connected, renamed, paused, unpaused or signalled, or its health changes. A
     container with labels for meshd is also reported while it is stopped, and when it is created or removed,
     because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
     """
@@ -229,13 +230,18 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                     yield [ContainerFacts("", container=event.container, removed=True)]
                 elif event.Action == "die":
                     running.pop(event.container, None)
+                    if _is_labelled(event.Actor.Attributes):
+                        yield [ContainerFacts("", labels=None, container=event.container)]
                 # If the signal stops the container, mark its endpoints as stopping at once, without the delay
                 # of inspecting it. Until then, services keep sending requests to the container, and those are
                 # lost.
                 elif event.Action == "kill":
                     if event.container in running:
-                        yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
-                elif event.container:
+                        stopping = running[event.container].signalled(event.Actor.Attributes.get("signal"))
+                        if stopping:  # inspecting it at its `disconnect` would hold up later events
+                            del running[event.container]
+                        yield stopping
+                elif event.container and (event.Action != "disconnect" or event.container in running):
                     found = await _inspect(path, event.container)
                     # No later event may follow, so a failed inspection must not leave the container paused.
                     if event.Action == "unpause" and not found.endpoints:
@@ -246,7 +252,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
 
 
 async def _inventory(path: str) -> list[ContainerFacts]:
-    """Return the labels of all labelled containers, including stopped ones, and then the list of their ids.
+    """Return the labels of the stopped containers, and then the ids of all containers with labels.
 
     Returns [] if Docker cannot list them, for example because there are thousands.
     """
@@ -259,6 +265,7 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     found = [
         ContainerFacts("", labels=_own_labels(each.Labels or {}, images[each.ImageID]), container=each.Id)
         for each in labelled
+        if each.State not in RUNNING
     ]
     return [*found, ContainerFacts("", existing=tuple(each.Id for each in labelled))]
 
@@ -276,20 +283,24 @@ async def _inspect(path: str, container: str) -> _Running:
     checked = status if status in HEALTH else ""
     labelled = container if _is_labelled(found.Config.Labels) else ""
     labels = await labels_of(path, found)
-    paused = found.Name.removeprefix("/") if found.State.Paused else ""
-    unhealthy = found.Name.removeprefix("/") if checked == Health.UNHEALTHY else ""
+    given = (found.Config.Labels or {}) if labels is not None and len(labels) < LABELS_MAX else {}
+    inherited = _limited({k: v for k, v in given.items() if FOR_MESHD.match(k) and k not in (labels or ())})
+    name, key = found.Name.removeprefix("/"), found.NetworkSettings.SandboxKey
+    paused, running = name if found.State.Paused else "", name if found.State.Status in RUNNING else ""
+    unhealthy = name if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
-    sandbox = (container, found.NetworkSettings.SandboxKey) if found.NetworkSettings.SandboxKey else None
+    kept = (each for each in found.Mounts or () if each.RW and not re.fullmatch("[0-9a-f]{64}", each.Name))
+    mounts = {each.Destination: each.Type for each in kept if each.Type in ("bind", "volume")}
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *names_of(found, each), sandbox, labels, health, each.MacAddress, paused,
-            unhealthy, labelled, mounts={m.Destination: m.Type for m in found.Mounts or () if m.persists},
+            each.EndpointID, *names_of(found, each), (container, key) if key else None, labels, health,
+            each.MacAddress, paused, unhealthy, labelled, mounts=mounts, running=running, inherited=inherited,
         )
         for each in (found.NetworkSettings.Networks or {}).values()
         if each.EndpointID
     ]  # fmt: skip
-    if labelled and not endpoints:
-        endpoints = [ContainerFacts("", labels=labels, container=labelled)]
+    bare = ContainerFacts("", labels=labels, container=labelled, running=running, inherited=inherited)
+    endpoints = endpoints or ([bare] if labelled else [])
     return _Running(endpoints, _signal_number(found.Config.StopSignal), checked)
 
 
@@ -301,7 +312,7 @@ async def labels_of(path: str, container: Container) -> dict[str, str] | None:
 
 def _is_labelled(labels: dict[str, str] | None) -> bool:
     """Return whether a container's labels, including those from its image, may concern meshd."""
-    return any(key in COMPOSE_MARKS or key.startswith(LABEL_PREFIX) for key in labels or {})
+    return any(key in COMPOSE_MARKS or FOR_MESHD.match(key) for key in labels or {})
 
 
 async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
@@ -326,8 +337,11 @@ def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dic
     # built by Compose do. Only a container that Compose created has COMPOSE_MARKS of its own.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
     found = found if COMPOSE_MARKS & own.keys() else {}
-    found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}
-    first = itertools.islice(found.items(), LABELS_MAX)
+    return _limited(found | {key: value for key, value in own.items() if FOR_MESHD.match(key)})
+
+
+def _limited(labels: dict[str, str]) -> dict[str, str]:
+    first = itertools.islice(labels.items(), LABELS_MAX)
     return {key[:LABEL_MAX_CHARS]: value[:LABEL_MAX_CHARS] for key, value in first}
 
 

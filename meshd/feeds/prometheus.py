@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple, TypedDict
 
+from meshd.errors import BadRequest
 from meshd.model import Endpoint, EndpointId, text_id, text_ip
 from meshd.services.spec import PORT_HIGHEST
 from meshd.state import labels, readiness
@@ -38,7 +39,7 @@ def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> Targe
     """Describe one endpoint. Its target is its first address, with the port of the label metrics.port."""
     own = labels.to_mapping(endpoint.labels)
     port = own.get(PORT_LABEL, "")
-    suffix = f":{port}" if _PORT.fullmatch(port) and int(port) <= PORT_HIGHEST else ""
+    suffix = f":{port}" if _is_port(port) else ""
     ips = [*map(text_ip, endpoint.ips)]
     meta = {
         "endpoint": endpoint.name,
@@ -57,6 +58,16 @@ def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> Targe
         "targets": [(f"[{ip}]" if ":" in ip else ip) + suffix for ip in ips[:1]],
         "labels": {PREFIX + key: value for key, value in meta.items() if value},
     }
+
+
+def check_label(key: str, value: str) -> None:
+    """Raise BadRequest if an endpoint label is meant for this feed, but cannot be used."""
+    if key == PORT_LABEL and value and not _is_port(value):
+        raise BadRequest(f"it is not a port number from 1 to {PORT_HIGHEST}")
+
+
+def _is_port(text: str) -> bool:
+    return bool(_PORT.fullmatch(text)) and int(text) <= PORT_HIGHEST
 
 
 def _comma_wrapped(names: Iterable[str]) -> str:

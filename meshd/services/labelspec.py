@@ -35,6 +35,10 @@ def parse(text: str, default_name: str) -> Declaration:
     If the label gives no service name, ``default_name`` is used.
     """
     words, name = text.split(), default_name
+    if text.lstrip().startswith(("'", '"')):
+        raise BadRequest("its value includes quotes", f"omit the quotes after {LABEL}= in a list of labels")
+    if any(_PORT.fullmatch(word.partition(",")[0]) for word in words if "," in word):
+        raise BadRequest("it has a comma after a port", "separate ports and options with spaces")
     if _starts_with_name(words):
         name = words.pop(0)
     ports = []
@@ -47,8 +51,10 @@ def parse(text: str, default_name: str) -> Declaration:
             options[key].append(value)
         elif word not in ("affinity", "spread"):
             raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
-    if not name or not ports:
-        raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
+    if not ports:
+        raise BadRequest("it names no port", f"write {FORM}")
+    if not name:
+        raise BadRequest("it names no service", "outside Compose, start the label with the service's name")
     wanted = Settings(
         tuple(ports), (), tuple(options["publish"]), checkspec.from_label(options), "affinity" in words
     )._replace(

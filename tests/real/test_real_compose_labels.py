@@ -33,16 +33,19 @@ class Project:
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
-    def up(self, label):
+    def up(self, label, **more):
         web = {
             "image": IMAGE,
             "command": ["sh", "-c", f"echo {self.name} >/tmp/index.html; httpd -f -p 80 -h /tmp"],
             "stop_signal": "SIGKILL",
             "labels": {"meshd.service": label} if label else {},
             "networks": ["front"],
+            **more,
         }
         self.file.write_text(
-            json.dumps({"services": {"web": web}, "networks": {"front": {"external": True}}})
+            json.dumps(
+                {"services": {"web": web}, "volumes": {"data": {}}, "networks": {"front": {"external": True}}}
+            )
         )
         self("up", "-d")
         return self
@@ -91,6 +94,23 @@ def answers(engine, times=1):
 
 def warning(engine, words):
     return next((line for line in engine.host.status()["health"] if words in line), "")
+
+
+@pytest.mark.remedy("compose-volumes")
+def test_a_service_with_a_volume_on_two_hosts_is_reported(pair):
+    here, there = pair
+    harmless = ["/anonymous", "data:/assets:ro", f"{here.dir}/site:/app"]
+    volumes, words = [*harmless, "data:/store"], "shop/web runs on host1, host2 with a volume at '/store'"
+    old, _ = (Project(engine, "shop").up(PUBLIC, volumes=volumes) for engine in pair)
+    until("both hosts warn", lambda: warning(here, words) and warning(there, words))
+    old(*warning(here, words).partition("run: docker compose ")[2].split())
+    until("the warning ends", lambda: not warning(there, words))
+    old.up(PUBLIC, volumes=volumes)
+    until("the warning is back", lambda: warning(there, words))
+    for engine in pair:
+        labels = [f"meshd.service={PUBLIC}", "meshd.label.volumes=per-host"]
+        Project(engine, "shop").up("", volumes=volumes, labels=labels)
+    until("both serve without a warning", lambda: len(backends(there)) == 2 and not warning(there, words))
 
 
 @pytest.mark.remedy("compose-projects")

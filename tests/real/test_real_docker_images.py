@@ -90,4 +90,4 @@ def test_labels_outlive_the_image_and_are_forgotten_with_the_container(engine, t
         engine.well("start", "web")
         assert labels_of(engine, "web") == {"app": "web"}
         wait_saved(engine, web)
-        assert "docker-labels" not in json.dumps(engine.host.status())
+        assert "its labels are ignored" not in json.dumps(engine.host.status())

@@ -166,7 +166,7 @@ def test_a_container_that_is_connected_to_the_network_in_its_label_gets_its_serv
     here.join("red")
     here.run("cart1", "red", "--label", f"{GOOD_LABEL} network=blue", command=SERVER)
     wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
-    assert "not on network blue (connect the container to that network)" in complaints(here)[0]
+    assert "not on network blue; connect the container to that network" in complaints(here)[0]
     here.well("network", "connect", "blue", "cart1")
     cart_answers(here)
 
@@ -198,4 +198,38 @@ def test_a_container_whose_image_was_removed_gets_its_service_once_it_is_recreat
     here.well(*build)
     here.well("rm", "-f", "cart1")
     here.well("run", "-d", *container)
+    cart_answers(here)
+
+
+@pytest.mark.remedy("docker-labels")
+def test_labels_of_containers_on_no_meshd_network_are_reported(pair):
+    here, _ = pair
+    here.run("cart1", "bridge", "--label", GOOD_LABEL, command=SERVER)
+    others = {"cart2": "host", "cart3": "none", "cart4": "container:cart1"}
+    for name, network in others.items():
+        here.run(name, network, "--label", GOOD_LABEL)
+    words = f"4 labels have no effect: container cart1, cart2, cart3, cart4: label '{GOOD_LABEL}' needs a"
+    wait_for("status reports all", NOTICED_S, lambda: words in "".join(complaints(here)))
+    here.host.stop()
+    here.host.start()
+    wait_for("status reports them again", NOTICED_S, lambda: words in "".join(complaints(here)))
+    here.well("kill", *others)
+    here.well("network", "connect", "blue", "cart1")
+    ends(here.host, "needs a meshd network")
+    here.well("network", "disconnect", "blue", "cart1")
+    wait_for("status reports the disconnected container", NOTICED_S, lambda: complaints(here))
+    here.well("network", "connect", "blue", "cart1")
+    cart_answers(here)
+    here.well("rm", *others)
+
+
+@pytest.mark.remedy("docker-labels")
+def test_a_label_that_is_moved_from_the_image_to_the_container_takes_effect(pair):
+    here, _ = pair
+    here.well("import", "-c", 'LABEL meshd.service="cart 80"', str(image(here.dir.parent)), "declaring")
+    here.well("run", "-d", "--name", "cart1", "--network", "blue", "declaring", *SERVER)
+    wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
+    assert "'meshd.service=cart 80' is ignored, because the image has it" in complaints(here)[0]
+    here.well("rm", "-f", "cart1")
+    here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
     cart_answers(here)

@@ -66,6 +66,13 @@ async def test_container_labels_join_those_of_the_driver_options_and_end_the_wai
     [
         ({"meshd.label.app": "a b"}, "invalid value", False),
         ({"meshd.servce": "80"}, "'meshd.servce' is unknown", False),
+        ({"Meshd_service": "80"}, "'Meshd_service' is unknown", False),
+        ({"meshd.service": '"web 80"'}, """'meshd.service="web 80"': its value includes quotes""", False),
+        ({"meshd.service": "80,443"}, "'meshd.service=80,443': it has a comma", False),
+        ({"meshd.service": "80"}, "start the label with the service's name", False),
+        ({"meshd.service": "web 80".ljust(1024)}, "more than 1023 characters", False),
+        ({"meshd.service": "web", COMPOSE_ONE_OFF: "True"}, "names no port", False),
+        ({"meshd.label.metrics.port": ":9100"}, "not a port number", False),
         ({"meshd.service": "web"}, "names no port", False),
         ({"meshd.service": "web 80 network=red"}, "not on network red", False),
         ({f"meshd.label.k{n}": "" for n in range(33)}, "limit is 32", True),
@@ -145,3 +152,28 @@ async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host
 def test_an_invalid_service_label_is_refused(text):
     with pytest.raises(BadRequest):
         labelspec.parse(text, "")
+
+
+async def test_all_bad_labels_are_counted_once_however_many_networks_the_container_has(host):
+    container = await Container.on(host, "back", "front")
+    await container.has({f"meshd.k{n}": "v" for n in range(12)} | {"meshd.label.app": "web"})
+    assert host.alarms[BAD_LABEL.code].startswith("12 labels have no effect, among them: container shop-1")
+    assert "'meshd.k9=v'" in host.alarms[BAD_LABEL.code]
+    assert container["front"].labels == ("app=web",)
+
+
+@pytest.mark.parametrize(
+    "end", [ContainerFacts("", labels=None, container="c1"), ContainerFacts("", existing=("c2",))]
+)
+async def test_labels_outside_meshds_networks_are_reported_while_the_container_runs(host, end):
+    describer, labels = Describer(host), {"meshd.service": "web 80"}
+    await describer.apply([ContainerFacts("", labels=labels, container="c1", running="web1")])
+    await describer.apply(
+        [ContainerFacts("e2", labels={COMPOSE_SERVICE: "db"}, container="c2", running="db")]
+    )
+    await describer.apply([ContainerFacts("", labels=labels, container="stopped")])
+    describer.review()
+    assert host.alarms[BAD_LABEL.code].startswith("container web1: label 'meshd.service=web 80' needs a")
+    await describer.apply([end])
+    describer.review()
+    assert not host.alarms

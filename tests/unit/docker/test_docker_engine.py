@@ -71,6 +71,7 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
         "create",
         "destroy",
         "connect",
+        "disconnect",
         "start",
         "rename",
         "health_status",
@@ -173,7 +174,8 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
     canned, monkeypatch, labels, image, passed
 ):
     described(canned, monkeypatch, labels=labels, image=image)
-    facts = ContainerFacts("e1", "web", labels=passed, health="starting", container="c1")
+    inherited = labels if "meshd.service" in (image or ()) else {}
+    facts = ContainerFacts("e1", "web", labels=passed, health="starting", container="c1", inherited=inherited)
     assert await followed() == [[], [facts]]
 
 
@@ -182,7 +184,7 @@ async def test_labelled_containers_are_reported_while_stopped_and_when_created_o
 ):
     own, inherited = {"meshd.label.app": "web"}, {"meshd.label.role": "admin"}
     labels = own | inherited
-    events = [("create", labels), ("create", {}), ("destroy", labels), ("destroy", {})]
+    events = [("create", labels), ("create", {}), ("die", labels), ("destroy", labels), ("destroy", {})]
     described(canned, monkeypatch, labels=labels, image=inherited, events=events)
     canned.answers["/containers/c1/json"] = canned.answers["/containers/c1/json"].replace(b'"e1"', b'""')
     canned.answers["/containers/json"] = OK + b"[]"
@@ -190,14 +192,16 @@ async def test_labelled_containers_are_reported_while_stopped_and_when_created_o
         {"Id": "c2", "ImageID": "sha256:1", "Labels": labels},
         {"Id": "c3", "ImageID": "sha256:gone", "Labels": labels},
         {"Id": "c4", "ImageID": "sha256:1", "Labels": {"other": "program"}},
+        {"Id": "c5", "ImageID": "sha256:1", "Labels": labels, "State": "running"},
     ]
     canned.answers[ALL] = OK + json.dumps(stopped).encode()
     assert await followed() == [
         [],
         [ContainerFacts("", labels=own, container="c2")],
         [ContainerFacts("", labels=None, container="c3")],
-        [ContainerFacts("", existing=("c2", "c3"))],
-        [ContainerFacts("", labels=own, container="c1")],
+        [ContainerFacts("", existing=("c2", "c3", "c5"))],
+        [ContainerFacts("", labels=own, container="c1", inherited=inherited)],
+        [ContainerFacts("", labels=None, container="c1")],
         [ContainerFacts("", container="c1", removed=True)],
     ]
 
@@ -231,3 +235,10 @@ async def test_an_unpause_counts_even_if_the_container_cannot_be_inspected(
         if endpoints:
             canned.answers[path], canned.hangs = b"", path
     assert [(each.health, each.paused) for each in seen] == [("paused", "web"), ("starting", "")]
+
+
+async def test_a_disconnect_is_followed_unless_the_container_is_stopping(canned, monkeypatch):
+    described(
+        canned, monkeypatch, events=[("disconnect", {}), ("kill", {"signal": "15"}), ("disconnect", {})]
+    )
+    assert [each.health for some in await followed() for each in some] == ["starting", "starting", "stopping"]
