@@ -1,13 +1,16 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
-from collections.abc import Callable, Collection, Iterable, Set
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Set
+from typing import Protocol
 
+import msgspec
 import trio
 
 from meshd.dns import message
 from meshd.dns.message import Answer, Question, Reply
 from meshd.dns.records import StaticNames
 from meshd.dns.resolvconf import HostResolvers
+from meshd.dns.snapshot import NetworkNames, Snapshot, View
 from meshd.dns.watch import Watch
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
@@ -28,6 +31,16 @@ INDEX_BATCH = 1000  # endpoints whose names are loaded between yields; this take
 CACHE_MAX_BYTES = 8 << 20
 ENTRY_BYTES = 700  # Python's overhead for one cache entry
 RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
+RECENT_MAX = 128  # how many of a container's questions a snapshot answers
+# The pause after a snapshot grows with its size, so that snapshots take a constant share of the CPU.
+SNAPSHOT_PAUSE_S, SNAPSHOT_BYTES_PER_S = 0.2, 100_000
+
+
+class Proxied(Protocol):
+    """A container whose queries a proxy receives."""
+
+    endpoints: frozenset[EndpointId]
+    recent: dict[Question, None]  # the questions that meshd has answered, least recent first
 
 
 class Directory:
@@ -45,6 +58,7 @@ class Directory:
         # whose names must be removed.
         self._due: dict[EndpointId, Endpoint | None] = {}
         self._wake = trio.Event()
+        self.outdated = trio.Event()  # set when the last snapshot may no longer be right
         self._zone: Zone | None = None
         # By source address, or by the endpoints of a container whose queries a proxy receives (proxy.py).
         self._clients: dict[str | frozenset[EndpointId], Client | None] = {}
@@ -80,6 +94,40 @@ class Directory:
         for cache in (self.replies, self._answers, self._clients, self._reachable):
             cache.clear()
         self._zone, self._cached_bytes = None, 0
+        self.outdated.set()
+
+    def remember(self, container: Proxied, question: Question) -> None:
+        """Include the reply to a container's question in the following snapshots."""
+        if question not in container.recent:
+            self.outdated.set()
+        container.recent[question] = container.recent.pop(question, None)
+        if len(container.recent) > RECENT_MAX:
+            del container.recent[next(iter(container.recent))]
+
+    async def snapshots(self, containers: Mapping[str, Proxied]) -> AsyncGenerator[str, None]:
+        """Yield a ``Snapshot`` as JSON, and another after each change. ``containers`` may change too."""
+        while True:
+            self.outdated, snapshot = trio.Event(), Snapshot(static=[*self._static_names])
+            for key, container in [*containers.items()]:
+                if (client := self.container(container.endpoints)) is not None:
+                    snapshot.views[key] = self._view(client._replace(internal=False), container.recent)
+                    for id_ in client.networks:
+                        if id_.hex() not in snapshot.networks:
+                            snapshot.networks[id_.hex()] = self._names_on(id_)
+                await trio.lowlevel.checkpoint()
+            yield (text := msgspec.json.encode(snapshot).decode())
+            await trio.sleep(SNAPSHOT_PAUSE_S + len(text) / SNAPSHOT_BYTES_PER_S)
+            await self.outdated.wait()
+
+    def _view(self, client: Client, questions: Iterable[Question]) -> View:
+        replies = ((each, self.reply_to(client, each, tcp=False)) for each in questions)
+        packed = [(question, reply.pack(bytes(2))) for question, reply in replies if reply]
+        return View([id_.hex() for id_ in client.networks], client.search, packed)
+
+    def _names_on(self, id_: NetworkId) -> NetworkNames:
+        network, services = self._tables.networks[id_], self._services.on(id_) if self._services else []
+        subnets = [each.cidr for each in network.subnets]
+        return NetworkNames(f".{network.name.lower()}", subnets, self._names.on(id_), services)
 
     async def load(self) -> None:
         """Load all endpoints' names at start-up.

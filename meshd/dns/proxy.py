@@ -15,15 +15,18 @@ from meshd.dns import message, tcp
 from meshd.dns.shares import FairSlots
 from meshd.dns.zone import DOMAIN
 from meshd.plan.names import DOCKER_RESOLVER
+from meshd.runtime import wakeups
 
 DOCKER = (DOCKER_RESOLVER, 53)
 OPEN_QUERIES_MAX = 1024  # per container; Docker's resolver has the same limit
 PROBE_S = 3.0
+BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
 
 # A query for the SOA record of the cluster's domain, without its id. Only meshd can answer it.
 _PROBE = b"\1\0\0\1" + bytes(6) + message.pack_name(DOMAIN) + b"\0\6\0\1"
 
 Socket = trio.socket.SocketType
+SocketKind = Literal["udp", "tcp", "probe"]
 
 
 class Container(Protocol):
@@ -34,12 +37,12 @@ class Container(Protocol):
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
 
-    async def socket(self, kind: Literal["udp", "tcp", "probe"]) -> Socket:
+    async def socket(self, kind: SocketKind) -> Socket:
         """Open a "udp" or "tcp" socket to Docker's resolver, or a "probe" socket. Raises OSError."""
 
 
 class Watched(Protocol):
-    """Answers the queries whose replies another feature must see first (watch.py)."""
+    """Answers the queries whose replies must wait: for another feature (watch.py), or for the daemon."""
 
     def wants(self, request: bytes) -> bool:
         """Return whether a request must go through ``resolve``."""
@@ -73,7 +76,15 @@ class Proxy:
         tcp.limit_buffers(self._tcp)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(self._tcp)])
+            with contextlib.suppress(OSError):  # now, because the helper may be away at the first query
+                await self._exchange(nursery)
+            nursery.start_soon(self._keep_beating)
             await self._read_queries(nursery)
+
+    async def _keep_beating(self) -> NoReturn:
+        while True:
+            await self.beat()
+            await trio.sleep_until(wakeups.after(BEAT_S))
 
     @property
     def docker_refuses(self) -> bool:
@@ -129,15 +140,18 @@ class Proxy:
             self._forward_to_docker(request, peer, nursery) if found is None else self._respond(found, peer)
         )
 
+    async def _exchange(self, nursery: trio.Nursery) -> "_Exchange":
+        if self._docker is None or self._docker.is_closed():
+            async with self._opening:
+                if self._docker is None or self._docker.is_closed():
+                    exchange = _Exchange(await self._container.socket("udp"), self._respond)
+                    await nursery.start(exchange.run)
+                    self._docker = exchange
+        return self._docker
+
     async def _forward_to_docker(self, request: bytes, peer: Any, nursery: trio.Nursery) -> None:
         try:
-            if self._docker is None or self._docker.is_closed():
-                async with self._opening:
-                    if self._docker is None or self._docker.is_closed():
-                        exchange = _Exchange(await self._container.socket("udp"), self._respond)
-                        await nursery.start(exchange.run)
-                        self._docker = exchange
-            await self._docker.send(request, peer)
+            await (await self._exchange(nursery)).send(request, peer)
         except OSError:
             await self._respond(message.error(request, message.SERVFAIL), peer)
 

@@ -25,7 +25,10 @@ from meshd.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 
 ALIVE_S = 6
-"""How long the redirect lasts after a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
+"""How long the redirect lasts after a heartbeat: shorter than glibc's 10 s timeout.
+
+When the daemon exits, meshd.service extends this time to cover a slow restart.
+"""
 
 
 _V4, _V6 = NAME_SERVERS

@@ -65,6 +65,9 @@ class ServiceNames(Protocol):
     def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:
         """Return whether an existing service belongs to other Compose projects than ``project``."""
 
+    def on(self, network: NetworkId) -> list[str]:
+        """Return the names of a network's services."""
+
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
 

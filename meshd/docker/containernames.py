@@ -112,7 +112,7 @@ class ContainerNames:
                 )
                 self._failure = failure
                 self.review()
-            # Containers lose the cluster's names with the helper, so replace one that had worked at once.
+            # Starting containers need the helper, so replace one that had worked at once.
             await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
 
     def review(self) -> None:

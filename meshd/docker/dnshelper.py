@@ -2,10 +2,11 @@
 
     intercept KEY   intercept the container's DNS queries now
     await KEY       the same, but if the namespace does not exist yet, do so as soon as it appears
-    listeners KEY   pass the listening sockets, once the queries are intercepted
+    listeners KEY   pass the listening sockets and the table's owner, once the queries are intercepted
     udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
     probe KEY       pass a socket whose queries are treated like the container's own
     route JSON      add source routing to a container (services/replyroutes.py)
+    snapshot TEXT   add to the next snapshot for the standby (dns/standby.py); an empty text completes it
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries
     resolvers KEY   list the name servers in the container's resolv.conf
@@ -23,24 +24,27 @@ interfaces, which takes several times as long as the helper needs.
 """
 
 import contextlib
-import functools
 import math
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 import trio
 
+from meshd.dns.snapshot import Snapshot
+from meshd.dns.standby import Standby
 from meshd.docker import engine, helperlink, joining, sandboxes, starts
 from meshd.docker.helperlink import Described, EngineState, HelperError, Reply, Request
 from meshd.docker.intercept import Interception, identity, netlink_in
 from meshd.errors import KernelError
 from meshd.kernel.devices.inside import add_source_routing
+from meshd.kernel.firewall import ownedtable
 from meshd.plan.source_routing import Way
 
 POLL_S = 0.002
 APPEAR_S = 30.0  # how long "await" waits for a namespace
 RETRY_S = 1.0
+SILENT_S = 2.5  # the standby takes over from a daemon that is silent for this long, within intercept.ALIVE_S
 
 
 class DnsHelper:
@@ -60,10 +64,10 @@ class DnsHelper:
         self._poll = trio.Event()
         self._starts = starts.Starts(engine_socket)
         self._is_connected = False  # whether Docker's events are being followed
-        self._closing = trio.CapacityLimiter(1)
+        self._snapshot, self._parts = "{}", list[str]()  # the last complete snapshot, and the next
 
     async def run(self) -> None:
-        """Serve until the daemon disconnects. Raises OSError, msgspec.DecodeError."""
+        """Serve the daemon, and then stand in for it. Raises OSError, msgspec.DecodeError."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -71,12 +75,37 @@ class DnsHelper:
                 nursery.start_soon(self._watch)
                 nursery.start_soon(self._starts.turns.run)
                 with contextlib.suppress(ConnectionError):
-                    while data := (await helperlink.receive(self._channel))[0]:
+                    while data := await self._receive():
                         await nursery.start(self._answer, msgspec.json.decode(data, type=Request))
+                await self._stand_by(self._release)
                 nursery.cancel_scope.cancel()
         finally:
             for interception in self._open.values():
                 interception.close()
+
+    async def _receive(self) -> bytes:
+        """Return the daemon's next message, and stand in for the daemon while it hangs."""
+
+        async def watch() -> None:
+            await trio.sleep(SILENT_S)
+            await self._stand_by(lambda _: None)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await trio.lowlevel.wait_readable(self._channel)
+            nursery.cancel_scope.cancel()
+        return (await helperlink.receive(self._channel))[0]
+
+    async def _stand_by(self, finished: Callable[[str], None]) -> None:
+        async def serve(key: str, interception: Interception) -> None:
+            if key in snapshot.views:
+                await Standby(key, interception, snapshot, lambda n: self._sandboxes.knows(key, n)).run()
+            finished(key)
+
+        snapshot = msgspec.json.decode(self._snapshot, type=Snapshot)
+        async with trio.open_nursery() as nursery:
+            for each in self._open.items():
+                nursery.start_soon(serve, *each)
 
     async def _answer(self, request: Request, task_status: trio.TaskStatus[None]) -> None:
         # Trio resumes ``run`` only once this task waits, so requests take effect in order.
@@ -106,7 +135,11 @@ class DnsHelper:
             return await self._starts.answer(verb, request.subject, is_up=self._is_connected)
         if verb == "joining":
             return await joining.answer(self._engine, request.subject, is_up=self._is_connected)
-        if verb == "release":
+        if verb == "snapshot":
+            self._parts.append(request.subject)
+            if not request.subject:
+                self._snapshot, self._parts = "".join(self._parts), []
+        elif verb == "release":
             self._release(key)
         elif verb == "route":
             key, ways = msgspec.json.decode(request.subject, type=tuple[str, list[Way]])
@@ -126,10 +159,9 @@ class DnsHelper:
             if (found := self._open.get(key)) is None:
                 raise HelperError(self._errors.get(key, "the container has stopped"))
             if verb == "listeners":
-                sockets += [each.dup() for each in found.listeners]
+                sockets += [each.dup() for each in (*found.listeners, found.table)]
             else:
-                kind = socket.SOCK_STREAM if verb == "tcp" else socket.SOCK_DGRAM
-                sockets.append(found.client(kind, bypass=verb != "probe"))
+                sockets.append(found.client(verb))
         return None
 
     async def _resolvers(self, key: str) -> list[str] | None:
@@ -168,9 +200,7 @@ class DnsHelper:
         if key in self._awaited:
             self._awaited.pop(key)[1].set()
         if key in self._open:
-            # Deleting a table blocks for tens of milliseconds, in which another container may start.
-            close = functools.partial(trio.to_thread.run_sync, limiter=self._closing)
-            self._nursery.start_soon(close, self._open.pop(key).close)
+            self._nursery.start_soon(ownedtable.delete, self._open.pop(key).close)
 
     async def _describe(self) -> None:
         async def tell(some: list[sandboxes.Sandbox]) -> None:

@@ -7,22 +7,26 @@ resolver does (intercept.py), answers those for cluster names, and passes on the
 
 import contextlib
 import errno
+import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NoReturn
 
 import structlog
 import trio
 
 from meshd.dns import message
-from meshd.dns.proxy import Proxy
+from meshd.dns.proxy import BEAT_S, Proxy, Socket
 from meshd.dns.resolvconf import servers
 from meshd.dns.server import Resolver, connections_max
 from meshd.dns.shares import FairSlots
+from meshd.dns.standby import DRAIN_S
 from meshd.dns.zone import DOMAIN, Client, contains
 from meshd.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
 from meshd.docker.sandboxes import Sandbox, Sandboxes
 from meshd.docker.watchedlookups import WatchedLookups
+from meshd.kernel.firewall import ownedtable
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
@@ -33,9 +37,10 @@ log = structlog.get_logger("meshd.docker")
 
 SANDBOX_PREFIX = "docker:"  # precedes the sandbox's key in Attachment.netns_path
 
-BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
+PART_CHARS = 20_000  # a snapshot is sent in parts of this size
 IDLE_BEAT_S = 30.0  # how often the helper is checked while no container needs it
 START_S = 30.0  # how long a new helper has for its first answer, on a host that is busy booting
+ORPHAN_S = 60.0  # how long a proxy outlives its helper, without which it misses changes to Docker's names
 # How long a starting container waits for the helper, which may itself be starting. The wait ends
 # earlier once the helper is known to be down.
 JOIN_S = 20.0
@@ -58,6 +63,8 @@ class _Container:
         self.starting = True  # whether Docker may have yet to create the namespace
         self.intercepted = False  # whether the current helper has been asked to intercept its queries
         self.proxy: Proxy | None = None
+        self.serving = trio.CancelScope()  # the scope of the latest proxy, which outlives its session
+        self.recent: dict[message.Question, None] = {}  # see directory.Proxied
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
         self.bypass = ""  # see dnswarning.bypass
         self.error = ""  # why the helper could not intercept its queries
@@ -74,20 +81,27 @@ class _Container:
         ours = directory.reply_to(client._replace(internal=False), question, tcp=tcp) if question else None
         if ours is None and not client.internal:
             return None
-        if not self.waited:
-            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
-            self.waited = True
-        sandbox = owner.sandboxes.by_key.get(self.key)
+        sandbox = await self._sandbox()
         if sandbox is None:  # Docker may have the same name, and the container may have Docker's networks
             if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
                 return ours.pack(request)
             return None if owner.trouble else message.error(request, message.SERVFAIL)
         if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
+            self.recent.pop(question, None)
             return None
+        if ours and question:
+            directory.remember(self, question)
         if ours is None and await self._is_internal_only(sandbox, client):
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
         return None if ours is None else ours.pack(request)
+
+    async def _sandbox(self) -> Sandbox | None:
+        owner = self._owner
+        if not self.waited:
+            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
+            self.waited = True
+        return owner.sandboxes.by_key.get(self.key)
 
     def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
         """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
@@ -138,10 +152,7 @@ class _Container:
         client = owner.resolver.directory.container(self.endpoints)
         if client is None or client.internal:
             return None
-        if not self.waited:
-            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
-            self.waited = True
-        if (sandbox := owner.sandboxes.by_key.get(self.key)) is None:
+        if (sandbox := await self._sandbox()) is None:
             return []
         if self._is_dockers(sandbox, client, name):
             return None
@@ -164,16 +175,17 @@ class _Container:
 
     async def socket(self, kind: Verb) -> trio.socket.SocketType:
         """Open a socket in the container's network namespace. Raises OSError."""
-        try:
-            if self._owner.link is None:
-                raise HelperError("the unit has stopped")
-            return (await self._owner.link.sockets(kind, self.key))[0]
-        except HelperError as error:
-            raise OSError(errno.EIO, str(error)) from None
+        with trio.move_on_after(engine.ANSWER_S), contextlib.suppress(HelperError):
+            await self._owner.until(lambda: self.intercepted, DESCRIBED_S)  # the helper may be restarting
+            if self._owner.link is not None:
+                return (await self._owner.link.sockets(kind, self.key))[0]
+        raise OSError(errno.EIO, "the helper unit has opened no socket")
 
 
 class DnsProxies:
     """Keeps a proxy in each container while the helper unit is connected (``serve``)."""
+
+    _nursery: trio.Nursery
 
     def __init__(self, cluster: Cluster, resolver: Resolver, service_table: ServiceTable) -> None:
         self.resolver = resolver
@@ -237,7 +249,7 @@ class DnsProxies:
         """Follow the containers until cancelled."""
         self.resolver.proxy_of = self.proxy_of
         await self.resolver.started.wait()
-        async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as self._nursery:
             while True:
                 self._changed = trio.Event()
                 wanted = self._wanted_containers() if self.resolver.serves else {}
@@ -248,9 +260,10 @@ class DnsProxies:
                 for key, endpoints in wanted.items():
                     if (container := self._containers.get(key)) is None:
                         container = self._containers[key] = _Container(key, self)
-                        nursery.start_soon(self._supervise, container)
+                        self._nursery.start_soon(self._supervise, container)
                     container.endpoints = frozenset(endpoints)
                     container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
+                self.resolver.directory.outdated.set()
                 self._review()
                 self._notify()
                 await self._changed.wait()
@@ -280,15 +293,16 @@ class DnsProxies:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._beat, link)
+                nursery.start_soon(self._send_snapshots, link)
                 await link.run(self._on_news)
                 nursery.cancel_scope.cancel()
         finally:
-            self.link, self.sandboxes, self.trouble = None, Sandboxes(), ""
+            self.link, self.trouble = None, ""
             self._restart_all()
 
     def _restart_all(self) -> None:
         for container in self._containers.values():
-            container.intercepted, container.waited, container.failures = False, False, 0
+            container.intercepted, container.failures = False, 0
             container.session.cancel()
         self._review()
 
@@ -297,22 +311,27 @@ class DnsProxies:
             self.sandboxes.put(news.sandbox)
         else:
             self.sandboxes, self.trouble = Sandboxes(), news.error
+            for container in self._containers.values():
+                container.waited = False
         self._notify()
 
+    async def _send_snapshots(self, link: HelperLink) -> None:
+        async with contextlib.aclosing(self.resolver.directory.snapshots(self._containers)) as snapshots:
+            async for text in snapshots:
+                for start in range(0, len(text) + PART_CHARS, PART_CHARS):  # the last part is empty
+                    await link.ask("snapshot", text[start : start + PART_CHARS])
+
     async def _beat(self, link: HelperLink) -> NoReturn:
-        """Send heartbeats, but only while the helper answers: queries over TCP need sockets from it."""
+        """Ping the helper, so that each side notices if the other hangs."""
         patience = START_S
         while True:
             self._beat_now = trio.Event()
             with trio.fail_after(patience):
                 dropped = await link.ask("ping") or []
             self.expected, patience = True, engine.ANSWER_S
-            async with trio.open_nursery() as nursery:
-                for container in self._containers.values():
-                    if container.key in dropped:
-                        container.session.cancel()
-                    elif container.proxy is not None:
-                        nursery.start_soon(container.proxy.beat)
+            for key in self._containers.keys() & dropped:
+                self._containers[key].serving.cancel()
+                self._containers[key].session.cancel()
             with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
                 await self._beat_now.wait()
 
@@ -335,6 +354,7 @@ class DnsProxies:
                     await trio.sleep(RECHECK_S)
                     await self._check(container, lambda: self._reaches_name_server(container))
                     await trio.sleep(0 if container.failures == 1 else CHECK_S)
+        container.serving.cancel()
         if self.link is not None and container.key not in self._containers:
             with trio.move_on_after(engine.ANSWER_S):
                 await self.link.ask("release", container.key)
@@ -347,21 +367,21 @@ class DnsProxies:
         await link.ask("await" if container.starting else "intercept", container.key)
         container.intercepted = True
         self._notify()
-        udp, tcp = await link.sockets("listeners", container.key)
-        with udp, tcp:
-            container.proxy = proxy = Proxy(
-                container, [udp, tcp], self._connections, answered, container.watched()
-            )
-            container.error, container.starting = "", False
-            try:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(proxy.run)
-                    await trio.sleep(RECHECK_S)
-                    while True:
-                        await self._check(container, lambda: self._uses_proxy(container, link, proxy))
-                        await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
-            finally:
-                container.proxy, container.bypass = None, ""
+        sockets = await link.sockets("listeners", container.key)
+        container.proxy = proxy = Proxy(
+            container, sockets[:2], self._connections, answered, container.watched()
+        )
+        container.error, container.starting = "", False
+        container.serving.deadline, container.serving = trio.current_time() + DRAIN_S, trio.CancelScope()
+        self._nursery.start_soon(_serve, proxy, sockets, container.serving, container.session)
+        try:
+            await trio.sleep(RECHECK_S)
+            while True:
+                await self._check(container, lambda: self._uses_proxy(container, link, proxy))
+                await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
+        finally:
+            container.proxy, container.bypass = None, ""
+            container.serving.deadline = trio.current_time() + ORPHAN_S
 
     async def _uses_proxy(self, container: _Container, link: HelperLink, proxy: Proxy) -> bool:
         """Return whether the proxy answers, and the container's resolv.conf sends its queries there."""
@@ -399,3 +419,17 @@ class DnsProxies:
             and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])
         ]
         self.cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
+
+
+async def _serve(
+    proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope, session: trio.CancelScope
+) -> None:
+    udp, tcp, table = sockets
+    with udp, tcp, scope:
+        try:
+            await proxy.run()
+        except* Exception as errors:  # a bug here must not stop the daemon
+            log.error("a container's DNS proxy failed", exc_info=errors)
+            session.deadline = trio.current_time() + RECHECK_S
+        finally:
+            await ownedtable.delete(partial(os.close, table.detach()))

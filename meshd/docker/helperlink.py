@@ -17,11 +17,11 @@ import trio
 from meshd.docker.sandboxes import Sandbox
 
 MESSAGE_MAX_BYTES = 1 << 17
-SOCKETS_MAX = 2  # per message
+SOCKETS_MAX = 3  # per message
 
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
-    "installation", "survey", "locked", "hold", "finish", "joining", "route",
+    "installation", "survey", "locked", "hold", "finish", "joining", "route", "snapshot",
 ]  # fmt: skip
 
 
@@ -106,7 +106,9 @@ class HelperLink:
     async def sockets(self, verb: Verb, key: str) -> list[trio.socket.SocketType]:
         """Make a request, and return the sockets of the reply. Raises HelperError."""
         _, sockets = await self._exchange(verb, key)
-        if len(sockets) < (2 if verb == "listeners" else 1):  # the kernel drops those that we cannot hold
+        if len(sockets) < (
+            SOCKETS_MAX if verb == "listeners" else 1
+        ):  # the kernel drops those that we cannot hold
             _close(sockets)
             raise HelperError("meshd has run out of file descriptors")
         return [*map(trio.socket.from_stdlib_socket, sockets)]

@@ -1,11 +1,11 @@
 """Intercepts the queries to Docker's resolver inside one container. Runs as root, in the helper unit.
 
-This module only opens sockets and loads an nftables table. The daemon reads the sockets (dns/proxy.py), so
-the helper never parses anything that a container has sent.
+This module only opens sockets and loads an nftables table. The daemon reads the sockets (dns/proxy.py), or
+the helper does while the daemon is away (dns/standby.py).
 
-Docker's resolver gets the queries again if meshd fails. The kernel deletes the table when the helper exits,
-and the helper exits with the daemon. If either hangs, the heartbeats stop and the table's one element
-expires. UDP queries have a conntrack zone of their own, for the reason given in dns/redirect.py.
+Docker's resolver gets the queries again if both fail. The kernel deletes the table when both have exited. If
+they hang, the heartbeats stop and the table's one element expires. UDP queries have a conntrack zone of their
+own, for the reason given in dns/redirect.py.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ _CLONE_NEWNET, _IP_FREEBIND = 0x4000_0000, 15
 _OWN_NAMESPACE = "/proc/self/ns/net"
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
-# The name and the zone come from the port, so that they differ from those of a helper that hangs.
+# The name and the zone come from the port, so that they differ from those of the previous helper.
 _TABLE = """\
 table ip meshd_names_{udp} {{
 	flags owner
@@ -80,18 +80,20 @@ class Interception:
             self.listeners[1].listen()
             udp, tcp = (each.getsockname()[1] for each in self.listeners)
             script = _TABLE.format(ip=DOCKER_RESOLVER, udp=udp, tcp=tcp, alive=ALIVE_S, bypass=DOCKER_QUERY)
-            stack.enter_context(_with_high_fd(ownedtable.load(script)))
+            self.table = stack.enter_context(_with_high_fd(ownedtable.load(script)))
             self._open = stack.pop_all()
 
     def is_stale(self) -> bool:
         """Return whether Docker has dropped the namespace. Our sockets would keep it alive."""
         return identity(self._key) != self._inode
 
-    def client(self, kind: int, *, bypass: bool) -> socket.socket:
-        """Open a socket in the namespace. With ``bypass``, its queries reach Docker. Raises OSError."""
+    def client(self, kind: str) -> socket.socket:
+        """Open a "udp" or "tcp" socket whose queries reach Docker, or a "probe" socket. Raises OSError."""
         with _in_namespace(self._key):
-            sock = socket.socket(socket.AF_INET, kind)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, DOCKER_QUERY_PRIORITY if bypass else 0)
+            sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM)
+        sock.setsockopt(
+            socket.SOL_SOCKET, socket.SO_PRIORITY, 0 if kind == "probe" else DOCKER_QUERY_PRIORITY
+        )
         return sock
 
     def close(self) -> None:

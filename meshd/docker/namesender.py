@@ -1,10 +1,9 @@
 """The program behind meshd-docker-names@.service, which does what the daemon may not do for Docker.
 
 The program runs as root, because querying Docker and entering containers' network namespaces need that. It
-writes one line of JSON per container to its connection, and exits when the connection closes. Its only input
-is the link on which the daemon asks for DNS sockets (dnshelper.py). Putting the daemon into the docker group
-would need less code. But that would make the daemon equivalent to root, and meshd.service would not start on
-hosts without that group.
+writes one line of JSON per container to its connection, and serves the daemon's requests for DNS sockets
+(dnshelper.py). Putting the daemon into the docker group would need less code. But that would make the daemon
+equivalent to root, and meshd.service would not start on hosts without that group.
 """
 
 import contextlib
@@ -15,9 +14,7 @@ import msgspec
 import trio
 
 from meshd.docker import engine, helperlink
-from meshd.docker.dnshelper import DnsHelper
-
-RETRY_S = 5.0
+from meshd.docker.dnshelper import RETRY_S, DnsHelper
 
 
 def main(engines: str) -> None:
@@ -38,7 +35,10 @@ async def send(engines: str, to: socket.socket) -> None:
             with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError):
                 async with contextlib.aclosing(engine.follow(engines)) as told:
                     async for some in told:
-                        await stream.send_all(msgspec.json.encode(some) + b"\n")
+                        try:
+                            await stream.send_all(msgspec.json.encode(some) + b"\n")
+                        except trio.BrokenResourceError:
+                            return  # the nursery waits for the standby
             await trio.sleep(RETRY_S)
 
 

@@ -68,6 +68,11 @@ class Sandboxes:
             for container in self._names.get((network, name), ()):
                 yield network, self._by_container[container]
 
+    def knows(self, key: str, name: str) -> bool:
+        """Return whether Docker itself resolves a name for the container with this key."""
+        asker = self.by_key.get(key)
+        return asker is not None and (name in asker.links or any(self.holders(asker, name)))
+
 
 def _name_keys(sandbox: Sandbox) -> set[tuple[str, str]]:
     return {(network, name) for network, names in sandbox.names.items() for name in names}

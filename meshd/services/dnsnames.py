@@ -39,6 +39,10 @@ class DnsNames:
         """Return whether an existing service belongs to other Compose projects than ``project``."""
         return self._table.is_foreign(service_id(network, name), project)
 
+    def on(self, network: NetworkId) -> list[str]:
+        """Return the names of a network's services."""
+        return [each.name for each in self._table.on(network).values()]
+
     def name_at(self, network: NetworkId, ip: bytes) -> str:
         """Return the name of the service with this address, or ""."""
         id_ = self._at.get((network, ip))

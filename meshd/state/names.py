@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from typing import cast
 
 from meshd.model import Endpoint, EndpointId, NetworkId
 
@@ -38,6 +39,10 @@ class Names:
     def named(self, network: NetworkId, name: str) -> tuple[EndpointId, ...]:
         """Return the endpoints on a network that have this name, which must be in lower case."""
         return _ids(self._by_name.get(network, {}).get(name))
+
+    def on(self, network: NetworkId) -> list[str]:
+        """Return all names on a network."""
+        return cast("list[str]", [*self._by_name.get(network, ())])
 
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
         """Return a network's endpoints with this address. There are several only after a partition."""

@@ -5,12 +5,14 @@ import socket
 import subprocess
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import trio
 
-from meshd.dns import message, proxy
+from meshd.dns import message, proxy, standby
 from meshd.dns.shares import FairSlots
-from meshd.docker import intercept
+from meshd.dns.snapshot import NetworkNames, Snapshot, View
+from meshd.docker import dnshelper, intercept
 from meshd.docker.dnshelper import DnsHelper
 from meshd.docker.helperlink import HelperError, HelperLink
 from tests.lab import dnssite
@@ -75,7 +77,7 @@ async def proxied(sandbox):
             sandbox.mount()
             listeners = [*map(stack.enter_context, await link.sockets("listeners", sandbox.key))]
             shares = FairSlots(8, trio.CancelScope.cancel)
-            made = proxy.Proxy(Container(link, sandbox.key), listeners, shares, lambda: None)
+            made = proxy.Proxy(Container(link, sandbox.key), listeners[:2], shares, lambda: None)
             nursery.start_soon(made.run)
             yield made
 
@@ -113,6 +115,7 @@ async def test_the_table_survives_a_flush_in_the_container(sandbox, netns, lasti
 
 async def test_one_socket_follows_the_heartbeat_in_both_directions(sandbox, monkeypatch):
     monkeypatch.setattr(intercept, "ALIVE_S", 1)
+    monkeypatch.setattr(proxy, "BEAT_S", 600)
 
     async def beat(made):
         while True:
@@ -130,9 +133,6 @@ async def test_one_socket_follows_the_heartbeat_in_both_directions(sandbox, monk
 
 
 async def test_two_programs_that_use_the_same_id_each_get_their_own_reply(sandbox, lasting):
-    def query(name):
-        return b"ID\1\0\0\1" + bytes(6) + message.pack_name(name) + b"\0\1\0\1"
-
     async with proxied(sandbox):
         with (
             dnssite.connect(sandbox.ns, DOCKER, timeout=30) as one,
@@ -155,6 +155,77 @@ async def test_a_query_fails_at_once_while_dockers_resolver_is_away(sandbox, las
             assert [await look_up(sock, name) for name in ("other", "ours")] == [["SERVFAIL"], FROM_MESHD]
             with dnssite.Site().serving(sandbox.ns, DOCKER):
                 assert await look_up(sock, "other") == FROM_DOCKER
+
+
+def query(name):
+    return b"ID\1\0\0\1" + bytes(6) + message.pack_name(name) + b"\0\1\0\1"
+
+
+KNOWN = message.error(query("known"), message.NOERROR)
+SNAPSHOT = {"n": NetworkNames(".blue", [], ["ours", "known"], [])}
+
+
+async def abandon(sandbox, nursery, *, hangs=False):
+    """Start a helper whose daemon then exits or hangs. Return an event for the helper's end."""
+    ours, theirs = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    link, ended = HelperLink(ours), trio.Event()
+    view = View(["n"], (), [(message.read(query("known")), KNOWN)])
+
+    async def run():
+        with ours, theirs:
+            await DnsHelper(theirs, "/nonexistent").run()
+        ended.set()
+
+    sandbox.mount()
+    nursery.start_soon(run)
+    async with trio.open_nursery() as daemon:
+        daemon.start_soon(link.run, lambda _: None)
+        await link.ask("intercept", sandbox.key)
+        for part in (msgspec.json.encode(Snapshot(SNAPSHOT, [], {sandbox.key: view})).decode(), ""):
+            await link.ask("snapshot", part)
+        daemon.cancel_scope.cancel()
+    if not hangs:
+        ours.close()
+    return ended
+
+
+async def test_the_standby_repeats_known_answers_and_holds_the_others_for_the_next_daemon(
+    sandbox, lasting, nursery
+):
+    ended = await abandon(sandbox, nursery)
+    with dnssite.connect(sandbox.ns, DOCKER, timeout=30) as sock:
+        sock.send(query("ours"))
+        sock.send(query("known"))
+        assert await trio.to_thread.run_sync(sock.recv, 512) == KNOWN
+        assert await look_up(sock, "other") == FROM_DOCKER
+        sandbox.mount = lambda: None
+        async with proxied(sandbox):
+            reply = await trio.to_thread.run_sync(sock.recv, 512)
+            assert reply == message.error(query("ours"), message.REFUSED)
+            await ended.wait()
+            assert await look_up(sock, "ours") == FROM_MESHD
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_in_a_long_outage_only_the_clusters_names_fail(sandbox, lasting, nursery, monkeypatch, hangs):
+    monkeypatch.setattr(standby, "GRACE_S", 0)
+    monkeypatch.setattr(dnshelper, "SILENT_S", 0.1)
+    await abandon(sandbox, nursery, hangs=hangs)
+    for tcp in (False, True):
+        with dnssite.connect(sandbox.ns, DOCKER, tcp=tcp, timeout=30) as sock:
+            for name in ("known", "ours.blue", "any.mesh.internal"):
+                assert await look_up(sock, name) == ["SERVFAIL"]
+            for name in ("other", "other.blue", "ours.example"):
+                assert await look_up(sock, name) == FROM_DOCKER
+
+
+async def test_the_standby_ends_with_its_last_container(sandbox, nursery):
+    ended = await abandon(sandbox, nursery)
+    with dnssite.connect(sandbox.ns, DOCKER, timeout=30) as sock:
+        assert await look_up(sock, "other") == FROM_DOCKER
+    assert not ended.is_set()
+    await trio.run_process(["umount", "--lazy", sandbox.key])
+    await ended.wait()
 
 
 async def test_a_namespace_that_docker_has_dropped_is_released(sandbox):

@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from realdocker import IMAGE, Engine
 
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.netns import inside
+from meshd.docker.intercept import ALIVE_S
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
 from tests.support.getaddrinfo import C_SOURCE
@@ -262,11 +264,12 @@ def test_a_container_may_run_its_own_name_server_on_port_53(helped):
 @pytest.mark.parametrize(
     "fault", ["daemon stops", "daemon is killed", "daemon hangs", "helper is killed", "helper hangs"]
 )
-def test_docker_answers_while_meshd_does_not_and_the_names_come_back(helped, fault):
+def test_no_name_is_denied_while_the_daemon_or_the_helper_is_away(helped, fault):
     host = helped.host
     helped.engine.run("app", "green")
     with connect(helped, "app") as lasting, contextlib.ExitStack() as recovery:  # nginx keeps one socket
         assert dnssite.look_up(lasting, "db") == helped.db["green"]
+        time.sleep(2)  # the helper gets a snapshot with that answer
         if fault.startswith("helper"):
             path = host.dir / "run/docker-names.sock"  # keep the daemon from starting another
             path.chmod(0)
@@ -278,12 +281,16 @@ def test_docker_answers_while_meshd_does_not_and_the_names_come_back(helped, fau
         else:
             recovery.callback(host.start)
             host.stop() if "stops" in fault else host.kill()
-        becomes(OUTSIDE, dnssite.look_up, lasting, "db")
-        for tcp in (False, True):
+        lasting.settimeout(SOON_S)
+        for _ in range(10 * (ALIVE_S + 1)):
+            assert dnssite.look_up(lasting, "db") == helped.db["green"]
+            time.sleep(0.1)
+        for tcp in {False, fault.startswith("daemon")}:  # only the helper can connect to Docker's resolver
             assert ask(helped, "app", "example.org", tcp=tcp) == OUTSIDE
             assert ask(helped, "app", "app", tcp=tcp) == [helped.engine.ip("app", "green")]
         recovery.close()
-        becomes(helped.db["green"], dnssite.look_up, lasting, "db")
+        becomes(helped.db["green"], ask, helped, "app", "only-green")
+        assert dnssite.look_up(lasting, "db") == helped.db["green"]
     becomes(OUTSIDE, ask, helped, "app", "example.org", tcp=True)
 
 

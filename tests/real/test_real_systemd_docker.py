@@ -337,6 +337,7 @@ def test_the_unit_gives_an_internal_network_names_and_is_missed_when_it_stops(la
         wait_for("the name", found, UNIT_S)
         first.sh(f"docker run --rm --network sealed {IMAGE} ping -c1 -W5 store")
         first.sh("systemctl stop meshd-docker-names.socket 'meshd-docker-names@*'")
+        first.sh("docker restart -t 0 worker")
         assert not found()
         wait_for("the alarm", lambda: bool(advice()), DOCKER_S)
         first.sh(*advice())

@@ -125,7 +125,7 @@ def test_sockets_go_with_a_daemon_that_does_not_come(
         f'[ "$1" = list-jobs ] || echo "$@" >>{tmp_path}/called\n'
     )
     fake.chmod(0o755)
-    for command in re.findall(r"(?m)^ExecStopPost=[+-]*/bin/sh -c '(.*systemctl.*)'$", UNIT.read_text()):
+    for command in re.findall(r"(?m)^ExecStopPost=[+-]*/bin/sh -c '(.*--no-block.*)'$", UNIT.read_text()):
         environment = {
             "PATH": f"{tmp_path}:{os.environ['PATH']}", "ACTIVE": "1000" if ready else "80",
             "SERVICE_RESULT": result, "EXIT_STATUS": status,

@@ -39,7 +39,7 @@ TRANSIENT = (
     "meshd-docker-sync@.service",
     "meshd-start-watch.service",
 )
-"""The units that exit by themselves, and so are never stopped."""
+"""The units that exit by themselves."""
 PLACES = {
     **{unit: f"{LIBRARY}/systemd/system/{unit}" for unit in (*systemd.UNITS, *ON_DEMAND, *TRANSIENT)},
     "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",

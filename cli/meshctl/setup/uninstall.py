@@ -107,6 +107,8 @@ def _stop() -> None:
         ]
         if units:
             systemd.call("systemctl", "disable", "--now", *units, hint="nothing was removed; run as root")
+            # This unit stands in for a stopped daemon.
+            systemd.call("systemctl", "stop", "meshd-docker-names@*", hint="nothing was removed")
     elif (host := lab_host()) is not None:
         host.stop()
 

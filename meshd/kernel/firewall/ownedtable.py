@@ -10,8 +10,12 @@ import errno
 import functools
 import os
 import socket
+from collections.abc import Callable
+
+import trio
 
 LIBRARY = "libnftables.so.1"
+_DELETING = trio.CapacityLimiter(1)
 
 
 @functools.cache
@@ -41,3 +45,9 @@ def load(script: str) -> socket.socket:
         return socket.socket(fileno=os.dup(descriptor))
     finally:
         nft.nft_ctx_free(context)
+
+
+async def delete(close: Callable[[], None]) -> None:
+    """Close a table's socket in a thread, even if cancelled. The deletion blocks for tens of milliseconds."""
+    with trio.CancelScope(shield=True):
+        await trio.to_thread.run_sync(close, limiter=_DELETING)

@@ -1,13 +1,18 @@
 """Who answers a Docker container's query: meshd, Docker's resolver, or nobody yet."""
 
+from contextlib import aclosing
 from ipaddress import ip_address
 
 import dns.message
 import dns.rcode
+import msgspec
 import pytest
 
+from meshd.dns.snapshot import Snapshot
+from meshd.dns.standby import Standby
 from meshd.docker import dnsproxies
 from meshd.docker.sandboxes import Sandbox
+from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS
 from meshd.networks import networks
@@ -103,6 +108,36 @@ async def test_a_service_takes_its_name_from_local_containers(name, labels, shar
     await run(cluster, "cron", SHOP, {shared: []})
     await run(cluster, "beside", labels, {shared: ["beside", "api", "api.blue"]})
     assert await address_for(cluster, caller, name) == (service.ips[0] if is_service else DOCKER)
+
+
+async def test_the_standby_gets_the_clusters_names_and_the_current_answers(autojump_clock):
+    here, there = World(2).hosts
+    await networks.create_network(here, NetworkRequest("blue", "overlay", ("10.1.0.0/20",)))
+    await manage.create(here.features.services.ctx, ServiceRequest("blue", "api", ("80",), ("app=api",)))
+    await run(here, "cron", {}, {NET: ["cron"]})
+    await run(here, "beside", BACKEND, {NET: ["beside", "api"]})
+    first = await run(there, "db", {}, {})
+    await address_for(here, "cron", "db")
+    proxies, directory = here.features.docker.container_names.proxies, here.features.dns.resolver.directory
+    async with aclosing(directory.snapshots(proxies._containers)) as snapshots:
+        await anext(snapshots)
+        await detach(there.features.endpoints.ctx, first, force=True)
+        second = await run(there, "db", {}, {})
+        await directory.load()
+        snapshot = msgspec.json.decode(await anext(snapshots), type=Snapshot)
+    standby = Standby("cron", None, snapshot, lambda name: proxies.sandboxes.knows("cron", name))
+
+    def query(name, kind="A"):
+        return dns.message.make_query(name, kind).to_wire()
+
+    assert (await standby.reply(query("db"), tcp=False)).endswith(there.endpoints[second].ips[0])
+    for held in ("db", "DB.blue AAAA", "api", "all.api.blue", "9.0.1.10.in-addr.arpa PTR"):
+        assert standby.wants(query(*held.split())), held
+    for passed in ("beside", "nas", "db MX", "db.example", "9.0.2.10.in-addr.arpa PTR"):
+        assert not standby.wants(query(*passed.split())), passed
+    assert await standby.resolve(query("api"), None, tcp=False) is DOCKER
+    late = await standby.resolve(query("db.blue"), None, tcp=False)
+    assert dns.message.from_wire(late).rcode() == dns.rcode.SERVFAIL
 
 
 @pytest.mark.parametrize("has_own", [False, True])

@@ -100,7 +100,7 @@ async def test_a_late_wrong_or_overlong_answer_is_given_up(autojump_clock, canne
 
 @pytest.mark.parametrize(
     ("answer", "hangs", "tries"),
-    [(b"", "/events", 1), (b"", None, 3), (b"HTTP/1.1 500 No\r\n\r\n", None, 3)],
+    [(b"", "/events", 1), (b"", None, 11), (b"HTTP/1.1 500 No\r\n\r\n", None, 11)],
     ids=["silent", "closed", "refused"],
 )
 async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was_killed(
@@ -111,10 +111,10 @@ async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was
     async with trio.open_nursery() as nursery:
         with daemon:
             nursery.start_soon(namesender.send, "engine", to)
-            await trio.sleep(14)
+            await trio.sleep(10.5)
             assert len(canned.asked) == tries
             canned.answers["/events"] = OK
-            await trio.sleep(2)
+            await trio.sleep(1)
             unread = daemon.recv(100, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     assert unread == b'[]\n[{"endpoint":"e1","name":"web"}]\n'
 

@@ -225,6 +225,7 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
             "meshd-docker-names.socket meshd-docker-sync.socket "
             "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target"
         ),
+        "systemctl stop meshd-docker-names@*",
         "systemctl daemon-reload",
         "systemctl daemon-reload",
     ]
@@ -256,7 +257,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "warning: br1 too",
         "warning: host1 had not left its cluster; on another host: meshctl forget host1 --fenced",
     ]
-    assert programs.called[2:] == [*programs.answers, "/usr/sbin/userdel meshd-kubernetes"]
+    assert programs.called[3:] == [*programs.answers, "/usr/sbin/userdel meshd-kubernetes"]
     assert not (tmp_path / "etc/meshd").exists()
 
 
