@@ -573,6 +573,12 @@ class FormerAddress(Extensible, frozen=True, array_like=True, gc=False):
     container: ContainerRef
     ifname: IfName
     serial: U64  # numbers this host's releases of addresses
+    recreatable: bool = False  # if the container is removed, a new one is likely to take its name
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether other endpoints should avoid the addresses."""
+        return self.container.restartable or self.recreatable
 
 
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):

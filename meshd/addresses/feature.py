@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.addresses import answers, space
+from meshd.addresses import answers, changed, space
 from meshd.addresses.confirmations import Confirmations
 from meshd.addresses.context import AddressContext
 from meshd.addresses.former import FormerAddresses
@@ -41,6 +41,10 @@ class AddressesFeature(Feature):
             else:
                 cluster.grants.provisional.add(change.key.id)
 
+        def report_changes() -> None:
+            alarm = changed.alarm(cluster, self.former_addresses, cluster.clock.wall_ms())
+            cluster.alarms.update(changed.CHANGED, alarm)
+
         yield Hooks(
             index={
                 Kind.GRANT: grant_changed,
@@ -55,5 +59,8 @@ class AddressesFeature(Feature):
                 ),
                 Held: confirmations.note_confirmed,
             },
-            jobs=[Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True)],
+            jobs=[
+                Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),
+                Job(report_changes),
+            ],
         )

@@ -14,6 +14,7 @@ from meshd.addresses.obtain import Recipient
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import ID_BYTES, ContainerRef, EndpointId, FormerAddress, Item, Key, Kind, NetworkId, Version
 from meshd.runtime.tables import Tables
+from meshd.state import compose
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allocation
 from meshd.state.indexed import IndexedDict
@@ -41,13 +42,13 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
     def changed(self, change: Change) -> None:
         """Follow a change to a record."""
         before = self.pop(change.key.id, None)
-        if before is not None and before.container.restartable:
-            self._tables.usage.unkeep_for_return(before.network, before.index, before.serial)
+        if before is not None and before.is_kept:
+            self._tables.usage.unkeep_for_return(before.network, before.index, _rank(before))
         if isinstance(body := change.body, FormerAddress):
             self[change.key.id] = body
             self._serial = max(self._serial, body.serial)
-            if body.container.restartable:
-                self._tables.usage.keep_for_return(body.network, body.index, body.serial)
+            if body.is_kept:
+                self._tables.usage.keep_for_return(body.network, body.index, _rank(body))
 
     def on(self, network: NetworkId, runtime: str) -> list[FormerAddress]:
         """Return the former addresses of a runtime's containers on a network, oldest release first."""
@@ -73,14 +74,19 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
             endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
             if endpoint is None or attachment is None or (container := attachment.container) is None:
                 continue
-            if container.name and now_ms - endpoint.created_ms >= LONG_RUN_MS:
+            if ran_long := bool(container.name) and now_ms - endpoint.created_ms >= LONG_RUN_MS:
                 container = msgspec.structs.replace(container, restartable=True)
+            namesakes, origin = (
+                self._matching(endpoint.network, container, "name"),
+                compose.origin(endpoint.labels),
+            )
+            is_service = bool(container.name and origin.service) and not origin.one_off
             self._serial += 1
             former = FormerAddress(
-                endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial
-            )
+                endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial,
+                recreatable=ran_long or is_service or any(self[each].recreatable for each in namesakes),
+            )  # fmt: skip
             new[_id(former)] = former
-            namesakes = self._matching(endpoint.network, container, "name")
             dropped |= {each for each in namesakes if self[each].ifname == attachment.ifname}
         dropped -= new.keys()
         if len(self) + len(new) > REMEMBERED_MAX:
@@ -101,7 +107,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         ]
 
     def _retention_rank(self, former: FormerAddress) -> tuple[bool, bool, int]:
-        return former.network in self._tables.networks, former.container.restartable, former.serial
+        return former.network in self._tables.networks, former.is_kept, _rank(former)
 
     def _item(self, former: FormerAddress) -> Item:
         before = self._tables.store.get(Kind.FORMER_ADDRESS, _id(former))
@@ -109,6 +115,11 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         return Item(
             Kind.FORMER_ADDRESS, _id(former), Version(former.serial, counter, self._tables.me), former
         )
+
+
+def _rank(former: FormerAddress) -> int:
+    """Order kept addresses for when they run short: removed containers lose theirs first, then the oldest."""
+    return former.serial + (former.container.restartable << 64)
 
 
 def _id(former: FormerAddress) -> bytes:

@@ -74,6 +74,18 @@ def _all_bindings(tables: Tables) -> list[DockerNetwork]:
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
 
+def with_own_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
+    """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
+    found = set()
+    for each in _all_bindings(tables):
+        with suppress(MeshdError):
+            if each.ours and (
+                not network or ((to := network_of(tables, each.docker_id)) and to.id == network)
+            ):
+                found.add(each.docker_id)
+    return frozenset(found)
+
+
 def network_of(tables: Tables, docker_id: str) -> Item | None:
     """Return the network that a Docker network maps to, or None if the caller must recreate it.
 

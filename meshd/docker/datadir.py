@@ -22,8 +22,6 @@ import msgspec
 
 CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 TRACE_S = 120  # an older trace is a leftover, such as a mount that dockerd failed to remove
-HOSTS_MAX_CHARS = 1 << 20
-ADDRESSES_MAX = 64
 
 
 class Installation(msgspec.Struct, frozen=True):
@@ -78,25 +76,12 @@ class _State(msgspec.Struct, frozen=True):
     Restarting: bool = False  # waiting for the restart policy's delay; ``Running`` is true as well
 
 
-class _Config(msgspec.Struct, frozen=True):
-    Hostname: str = ""
-
-
 class Saved(msgspec.Struct, frozen=True):
     """A container's config.v2.json."""
 
     Name: str = ""
     State: _State = _State()
-    Config: _Config = _Config()
     NetworkSettings: _Networks = _Networks()
-
-    def automatic_networks(self) -> dict[str, str]:
-        """Map the name of each network on which the container has no fixed address to its id, or to ""."""
-        return {
-            name: network.NetworkID
-            for name, network in (self.NetworkSettings.Networks or {}).items()
-            if not (network.IPAMConfig and network.IPAMConfig.IPv4Address)
-        }
 
 
 class ContainerFiles:
@@ -118,28 +103,37 @@ class ContainerFiles:
             return _read(path, (found.st_ctime_ns, found.st_ino, found.st_size))
         return Saved()
 
+    def name(self) -> str:
+        """Return the container's name."""
+        return self.saved().Name.removeprefix("/")
+
+    def networks(self) -> dict[str, str]:
+        """Map the name of each network on which the container has no fixed address to its id, or to ""."""
+        return {
+            name: network.NetworkID
+            for name, network in (self.saved().NetworkSettings.Networks or {}).items()
+            if not (network.IPAMConfig and network.IPAMConfig.IPv4Address)
+        }
+
     def is_running(self) -> bool:
         """Return whether the container has finished starting, and has not finished stopping."""
         state = self.saved().State
         return state.Running and not state.Restarting
 
-    def last_opened(self) -> tuple[str, bool]:
-        """Return the last file that a start opens before it requests an address, and whether to write it.
-
-        Raises OSError if there is none with this version and storage driver.
-        """
-        if self._installation.is_at_least(28):
-            return f"{self.folder}/hosts", True
-        return f"{self._layer()}/lower", False
+    def last_opened(self) -> Path:
+        """Return the last file that a start opens before it requests an address. Raises OSError if none."""
+        return Path(
+            f"{self.folder}/hosts" if self._installation.is_at_least(28) else f"{self._layer()}/lower"
+        )
 
     def may_request_next(self) -> bool:
         """Return whether a request may follow if dockerd is opening the file ``last_opened`` now."""
         return not self.is_running() and (not self._installation.is_at_least(28) or self._has_hostname())
 
-    def traced_ns(self) -> int:
-        """Return the time of the latest trace if the container is requesting addresses, and otherwise 0."""
+    def is_starting(self) -> bool:
+        """Return whether the traces show a start that may be requesting addresses."""
         if not self.may_request_next():
-            return 0
+            return False
         hosts_ns = _changed_ns(f"{self.folder}/hosts")
         if self._installation.is_at_least(28):
             traced_ns = hosts_ns if hosts_ns > _changed_ns(f"{self.folder}/hostname") else 0
@@ -148,17 +142,7 @@ class ContainerFiles:
             traced_ns = (
                 max(mounted_ns, self.saved_ns(), hosts_ns) if (mounted_ns := self._mounted_ns()) else 0
             )
-        return traced_ns if time.time_ns() - traced_ns < TRACE_S * 10**9 else 0
-
-    def addresses(self) -> tuple[str, ...]:
-        """Return the addresses that a starting container has got so far."""
-        hosts, hostname = Path(self.folder, "hosts"), self.saved().Config.Hostname
-        with contextlib.suppress(OSError):
-            if _changed_ns(str(hosts)) > self.saved_ns():
-                with hosts.open(errors="replace") as file:
-                    lines = map(str.split, file.read(HOSTS_MAX_CHARS).splitlines())
-                return tuple(words[0][:64] for words in lines if hostname in words[1:])[:ADDRESSES_MAX]
-        return ()
+        return time.time_ns() - traced_ns < TRACE_S * 10**9
 
     def _has_hostname(self) -> bool:
         return _changed_ns(f"{self.folder}/hostname") >= self.saved_ns() > 0

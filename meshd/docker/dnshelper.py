@@ -11,11 +11,11 @@
     forwarders ID   list the resolvers to which Docker forwards a container's queries
     resolvers KEY   list the name servers in the container's resolv.conf
     installation    describe dockerd's data directory (starts.py)
-    survey JSON     list the containers that are starting
+    survey JSON     list the containers that an address request may be for
     locked IDS      list those of the containers that dockerd has locked
     hold JSON       make containers wait for their turn when they start (turns.py)
-    finish ID       end a container's turn
     joining JSON    describe the starting container that has an endpoint (joining.py)
+    member JSON     name that container
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -62,7 +62,7 @@ class DnsHelper:
         self._sandboxes = sandboxes.Sandboxes()
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
-        self._starts = starts.Starts(engine_socket)
+        self._starts = starts.Starts(engine_socket, lambda: self._is_connected)
         self._is_connected = False  # whether Docker's events are being followed
         self._snapshot, self._parts = "{}", list[str]()  # the last complete snapshot, and the next
 
@@ -73,10 +73,12 @@ class DnsHelper:
                 self._nursery = nursery
                 nursery.start_soon(self._describe)
                 nursery.start_soon(self._watch)
-                nursery.start_soon(self._starts.turns.run)
-                with contextlib.suppress(ConnectionError):
-                    while data := await self._receive():
-                        await nursery.start(self._answer, msgspec.json.decode(data, type=Request))
+                async with trio.open_nursery() as serving:  # without a daemon, no start waits for a turn
+                    self._starts.nursery = serving
+                    with contextlib.suppress(ConnectionError):
+                        while data := await self._receive():
+                            await serving.start(self._answer, msgspec.json.decode(data, type=Request))
+                    serving.cancel_scope.cancel()
                 await self._stand_by(self._release)
                 nursery.cancel_scope.cancel()
         finally:
@@ -132,9 +134,9 @@ class DnsHelper:
         if verb == "resolvers":
             return await self._resolvers(key)
         if verb in starts.VERBS:
-            return await self._starts.answer(verb, request.subject, is_up=self._is_connected)
-        if verb == "joining":
-            return await joining.answer(self._engine, request.subject, is_up=self._is_connected)
+            return await self._starts.answer(verb, request.subject)
+        if verb in joining.VERBS:
+            return await joining.answer(self._engine, verb, request.subject, is_up=self._is_connected)
         if verb == "snapshot":
             self._parts.append(request.subject)
             if not request.subject:

@@ -80,6 +80,7 @@ async def not_in_swarm(ctx: DockerContext, _ask: cnm.Empty) -> None:
 async def create_network(ctx: DockerContext, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(ask))
+    await ctx.requesters.hold()
 
 
 def _create_arguments(ask: cnm.CreateNetwork) -> CreateArguments:
@@ -236,7 +237,7 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
         )
     container = cluster.attachments[id_].container
     await detach_ahead(ctx.endpoint_ctx, id_)
-    await ctx.requesters.hold([container])
+    await ctx.requesters.hold(container)
     # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
     # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
     # endpoints that remain in that set.
@@ -281,6 +282,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     """Return the device that dockerd must move into the container, and the container's routes."""
     cluster = ctx.cluster
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await amend.record_namespace(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)

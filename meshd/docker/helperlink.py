@@ -21,7 +21,7 @@ SOCKETS_MAX = 3  # per message
 
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
-    "installation", "survey", "locked", "hold", "finish", "joining", "route", "snapshot",
+    "installation", "survey", "locked", "hold", "joining", "member", "route", "snapshot",
 ]  # fmt: skip
 
 

@@ -6,7 +6,6 @@ this module finds the container in those lists, and reads the file in which Dock
 That needs root, so it runs in the helper unit.
 """
 
-from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
@@ -17,6 +16,7 @@ from meshd.docker.datadir import Installation
 from meshd.docker.engine import ContainerFacts
 from meshd.state.readiness import Health
 
+VERBS = ("joining", "member")
 SHORT_ID = 12
 ANSWER_S, BOOTING_ANSWER_S = 3.0, 0.5  # a booting dockerd starts containers before it answers any request
 
@@ -57,20 +57,26 @@ class _Saved(msgspec.Struct, frozen=True):
     Config: _Config = _Config()
 
 
-async def answer(path: str, subject: str, *, is_up: bool) -> list[str]:
-    """Answer a Question with the container's facts, or with [] if they are not certain.
+async def answer(path: str, verb: str, subject: str, *, is_up: bool) -> list[str]:
+    """Answer "joining" with the container's facts and "member" with its name, or with [] if they are unknown.
 
     ``path`` is Docker's socket. Raises engine.UNANSWERED, trio.TooSlowError.
     """
+    asked = msgspec.json.decode(subject, type=Question)
+    if verb == "member" and not is_up:
+        return []
     with trio.fail_after(ANSWER_S if is_up else BOOTING_ANSWER_S):
-        found = await _describe(path, msgspec.json.decode(subject, type=Question))
+        network = await engine.get(path, f"/networks/{quote(asked.network, safe='')}", _Network)
+        names = [
+            each.Name for each in (network.Containers or {}).values() if each.EndpointID == asked.endpoint
+        ]
+        if verb == "member" or not names:
+            return names
+        found = await _describe(path, asked, network, names[0])
     return [] if found is None else [msgspec.json.encode(found).decode()]
 
 
-async def _describe(path: str, asked: Question) -> ContainerFacts | None:
-    network = await engine.get(path, f"/networks/{quote(asked.network, safe='')}", _Network)
-    members = (network.Containers or {}).values()
-    name = next((each.Name for each in members if each.EndpointID == asked.endpoint), "")
+async def _describe(path: str, asked: Question, network: _Network, name: str) -> ContainerFacts | None:
     named = msgspec.json.encode({"name": [f"^/{name.replace('.', '[.]')}$"]}).decode()
     listed = await engine.get(
         path, f"/containers/json?all=true&filters={quote(named)}", list[engine.ContainerSummary]
@@ -79,7 +85,7 @@ async def _describe(path: str, asked: Question) -> ContainerFacts | None:
         return None
     id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", _Info)).DockerRootDir
     root = Installation(root).verified().DockerRootDir
-    text = await trio.to_thread.run_sync(Path(root, "containers", id_, "config.v2.json").read_bytes)
+    text = await trio.Path(root, "containers", id_, "config.v2.json").read_bytes()
     container = msgspec.json.decode(text, type=engine.Container)
     # Before the first start, a network is filed under the name or the id by which the user gave it.
     given = [

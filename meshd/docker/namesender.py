@@ -26,6 +26,7 @@ def main(engines: str) -> None:
 
 async def send(engines: str, to: socket.socket) -> None:
     """Send container names from Docker's socket at ``engines`` over ``to``, until the daemon disconnects."""
+    trio.to_thread.current_default_thread_limiter().total_tokens = 4  # stay below the unit's TasksMax
     async with (
         trio.SocketStream(trio.socket.from_stdlib_socket(to)) as stream,
         trio.open_nursery() as nursery,

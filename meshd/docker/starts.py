@@ -1,11 +1,13 @@
-"""Tells the daemon which containers dockerd is starting. Runs in the helper unit, because it needs root.
+"""Finds the container for which dockerd requests an address. Runs in the helper, because it needs root.
 
 Before version 29, dockerd asks for an address without naming the container, and sends no event beforehand.
 The answer comes from dockerd's files (datadir.py) or, if those do not show it, from its API.
 """
 
 import contextlib
-from collections.abc import Sequence, Set
+import math
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -15,99 +17,126 @@ from meshd.docker import engine
 from meshd.docker.datadir import CONTAINER_ID, ContainerFiles, Installation
 from meshd.docker.turns import Turns
 
-VERBS = ("installation", "survey", "locked", "hold", "finish")
+T = TypeVar("T")
+
+VERBS = ("installation", "survey", "locked", "hold")
 QUIET_S = 0.05  # how long dockerd must have answered nothing in a round of ``locked``
 QUIET_ROUNDS = 2
+LISTED_MAX = 300  # the most containers in one list, so that it fits into a message
+STARTS_MAX = 4096
 PING_S, BOOTING_PING_S = 2.0, 0.25
-
-
-class Starting(msgspec.Struct, frozen=True):
-    """A container that is about to request addresses, or has just done so."""
-
-    id: str
-    name: str
-    networks: tuple[str, ...]  # Docker's ids of the networks on which it has no fixed address
-    addresses: tuple[str, ...] = ()  # the addresses that it has got so far
-    saved_ns: int = 0  # when dockerd last saved its state, which tells one start from the next
-    traced_ns: int = 0  # the time of its latest trace
-    is_held: bool = False  # it has not had its turn (turns.py)
 
 
 class Question(msgspec.Struct, frozen=True):
     """The subject of the verbs "survey" and "hold"."""
 
     installation: Installation
-    containers: tuple[str, ...] = ()  # the ids of containers whose former address is free
-    names: tuple[str, ...] = ()  # the names of such containers, including removed ones
+    networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
+    containers: tuple[str, ...] = ()  # the ids of those whose former address is free, or that are stopping
+    requested: frozenset[str] = frozenset()  # those of ``networks`` that the request may be for
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """The containers that are starting, or may be."""
+    """The containers that a request may be for. Each mapping is from id to name."""
 
-    starting: tuple[Starting, ...] = ()
+    starting: dict[str, str] = {}
+    unseen: dict[str, str] = {}  # those that may be asking without a trace
     removed: tuple[str, ...] = ()  # those in the Question that no longer exist
-    # The ids and names of containers that may be asking without a trace, most recently saved last.
-    unseen: tuple[tuple[str, str], ...] = ()
+
+
+class _Network(msgspec.Struct, frozen=True):
+    Id: str
+    Name: str
 
 
 class Starts:
     """Answers the daemon's requests (dnshelper.py lists them). ``path`` is the path of Docker's socket."""
 
-    def __init__(self, path: str) -> None:
+    nursery: trio.Nursery  # runs the turns; only the verb "hold" needs it
+
+    def __init__(self, path: str, is_up: Callable[[], bool] = lambda: True) -> None:
         self._path = path
-        self.turns = Turns()
+        self._is_up = is_up  # false if dockerd may still be booting, when it leaves all requests unanswered
+        self._networks = frozenset[str]()
+        self._turns: Turns | None = None
+        self._turns_scope, self._lock = trio.CancelScope(), trio.Lock()
+        # The networks on which a container's start has yet to request an address, by its id and ``saved_ns``.
+        self._unrequested: dict[tuple[str, int], set[str]] = {}
 
-    async def answer(self, verb: str, subject: str, *, is_up: bool) -> list[str]:
-        """Return the words of the reply. Raises engine.UNANSWERED, trio.TooSlowError.
-
-        ``is_up`` is false if dockerd may still be booting, when it leaves all requests unanswered.
-        """
+    async def answer(self, verb: str, subject: str) -> list[str]:
+        """Return the words of the reply. Raises engine.UNANSWERED, trio.TooSlowError."""
         if verb == "locked":
-            return await locked(self._path, subject.split(), PING_S if is_up else BOOTING_PING_S)
+            return await locked(self._path, subject.split(), PING_S if self._is_up() else BOOTING_PING_S)
         if verb == "installation":
             return [msgspec.json.encode(await engine.get(self._path, "/info", Installation)).decode()]
-        if verb == "finish":
-            self.turns.finish(subject)
-            return []
-        question = msgspec.json.decode(subject, type=Question)
-        question = msgspec.structs.replace(question, installation=question.installation.verified())
-        if verb == "hold":
-            ids = filter(CONTAINER_ID.fullmatch, question.containers)
-            self.turns.hold((ContainerFiles(question.installation, id_) for id_ in ids), booting=not is_up)
-            return []
-        found = await trio.to_thread.run_sync(survey, question, self.turns.held())
-        return [msgspec.json.encode(found).decode()]
+        asked = msgspec.json.decode(subject, type=Question)
+        self._networks, installation = asked.networks, asked.installation.verified()
+        running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
+        if verb == "survey":
+            return [msgspec.json.encode(await self._survey(asked, running, stopped)).decode()]
+        async with self._lock:
+            if self._turns is None or self._turns.installation != installation:
+                self._turns_scope.cancel()
+                self._turns, turns = None, Turns(installation, self._lacks_address, self._unlocked)
+                self._turns_scope, self._turns = await self.nursery.start(turns.run), turns
+        ours = (each for each in stopped if {"", *asked.networks} & {*each.networks().values()})
+        self._turns.hold(ours, filter(CONTAINER_ID.fullmatch, asked.containers))
+        return []
+
+    async def _survey(
+        self, asked: Question, running: list[ContainerFiles], stopped: list[ContainerFiles]
+    ) -> Survey:
+        turns, has_traces, ids = self._turns, asked.installation.leaves_traces, {each.id for each in stopped}
+        found = [
+            each
+            for each in stopped
+            if not (turns and turns.is_held(each.id))
+            # A booting dockerd starts only containers that have run before, and so have networks' ids.
+            if (each.is_starting() if has_traces else self._is_up() or any(each.networks().values()))
+            if asked.requested & await self._lacking(each)
+        ]
+        if turns and self._is_up():  # the daemon can then check the result before the container runs
+            found = [each for each in found if each.id not in turns.overdue] or found
+        if has_traces and len(found) == 1:
+            (await self._lacking(found[0])).difference_update(asked.requested)
+            if turns and not await self._lacks_address(found[0]):
+                turns.finish(found[0].id)
+        names = {each.id: each.name() for each in found[:LISTED_MAX]}
+        # Connecting a running container to a network leaves no trace, whatever the storage driver.
+        unseen = {each.id: each.name() for each in running if each.id in asked.containers}
+        removed = tuple(id_ for id_ in asked.containers if id_ not in ids and id_ not in unseen)
+        return Survey(names, unseen, removed) if has_traces else Survey({}, names | unseen, removed)
+
+    async def _lacking(self, files: ContainerFiles) -> set[str]:
+        """Return the networks on which a container's current or next start has yet to request an address."""
+        if (start := (files.id, files.saved_ns())) not in self._unrequested:
+            given = files.networks()
+            ids = {*given.values()}
+            if "" in ids:  # before its first start, a container has only the names or ids that the user gave
+                known = await self._get("/networks", list[_Network]) or ()
+                ids |= {each.Id for each in known if given.keys() & {each.Name, each.Id, each.Id[:12]}}
+            if len(self._unrequested) > STARTS_MAX:
+                del self._unrequested[next(iter(self._unrequested))]
+            self._unrequested.setdefault(start, ids)
+        return self._unrequested[start]
+
+    async def _lacks_address(self, files: ContainerFiles) -> bool:
+        return bool(self._networks & await self._lacking(files))
+
+    async def _unlocked(self, container: str) -> None:
+        # This request waits for the container's lock. Unlike an inspection, it opens no watched file.
+        await self._get(f"/containers/{container}/stats?stream=false&one-shot=true", object)
+
+    async def _get(self, what: str, form: type[T]) -> T | None:
+        limit = trio.move_on_after(math.inf if self._is_up() else PING_S)
+        with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError), limit:
+            return await engine.get(self._path, what, form)
+        return None
 
 
-def survey(question: Question, held: Set[str]) -> Survey:
-    """Read dockerd's data directory. Blocks. Raises OSError."""
-    containers = {each.id: each for each in question.installation.containers()}
-    by_age = sorted(containers.values(), key=ContainerFiles.saved_ns)
-    # A container that has never started knows its networks only by name.
-    network_ids = {
-        name: id_ for each in by_age for name, id_ in each.saved().automatic_networks().items() if id_
-    }
-    starting = []
-    for each in containers.values():
-        if traced_ns := each.traced_ns():
-            saved = each.saved()
-            name, automatic = saved.Name.removeprefix("/"), saved.automatic_networks()
-            networks = tuple(id_ or network_ids.get(key, key) for key, id_ in automatic.items())
-            starting.append(
-                Starting(
-                    each.id, name, networks, each.addresses(), each.saved_ns(), traced_ns, each.id in held
-                )
-            )
-    # Connecting a running container to a network leaves no trace, whatever the storage driver.
-    known, traces = {*question.containers, *question.names}, question.installation.leaves_traces
-    unseen = [
-        (each.id, name)
-        for each in by_age
-        if (each.is_running() or not traces)
-        if not known.isdisjoint((each.id, name := each.saved().Name.removeprefix("/")))
-    ]
-    removed = tuple(id_ for id_ in question.containers if id_ not in containers)
-    return Survey(tuple(starting), removed, tuple(unseen))
+def _running_and_stopped(installation: Installation) -> tuple[list[ContainerFiles], list[ContainerFiles]]:
+    runs = {each: each.is_running() for each in installation.containers()}
+    return [each for each in runs if runs[each]], [each for each in runs if not runs[each]]
 
 
 async def locked(path: str, containers: Sequence[str], patience_s: float) -> list[str]:

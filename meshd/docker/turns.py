@@ -1,173 +1,129 @@
 """Makes containers that dockerd starts together request their addresses one at a time. Runs in the helper.
 
-starts.py sees which containers are starting, but not which of them has sent a request. So while a container
-with a former address is stopped, this module holds a lease (fcntl(2), F_SETLEASE) on the last of the
-container's files that dockerd opens before it requests an address. The kernel suspends that open() until the
-lease is released, which happens at once unless another container has its turn.
-
-No file is read or written through a lease. The kernel ends all leases if the helper exits, and a lease that
-delays an open() for 45 seconds (fs.lease-break-time) if the helper hangs.
+dockerd's files show which containers are starting, but not which of them has sent a request. So each start
+waits just before its first request (opens.py), until the start before it has sent its last.
 """
 
 import contextlib
-import fcntl
 import math
-import os
-import signal
-from collections.abc import Iterable
-from typing import NoReturn
+from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
-from meshd.docker.datadir import ContainerFiles
+from meshd.docker.datadir import ContainerFiles, Installation
+from meshd.docker.opens import OpenWatch
 
-# The kernel reports an open() with SIGIO by default, which would end a process that no longer handles it.
-SIGNAL = signal.SIGURG
-POLL_S = 0.001
-TURN_S = 5.0  # the longest turn; the usual one ends within 0.1 s, when the container has its addresses
-# How soon a start must leave a trace. Before version 28, `docker inspect` opens the file too, without one.
-TRACE_S = 0.03
-RUSH_TRACE_S = 0.5  # the same at boot and while starts are queued, when the host is busy
-BOOT_S = 30.0  # how long after dockerd's boot the first container may start
-STOPPING_S = 10.0  # how long dockerd may call a container running after it has deleted one of its endpoints
-REVIEW_S = 30.0  # how often to drop the leases of containers that were removed
-
-
-class _Lease:
-    """A lease on one container's file. Raises OSError."""
-
-    def __init__(self, files: ContainerFiles) -> None:
-        self.files = files
-        path, opened_for_writing = files.last_opened()
-        # A read lease delays only writers.
-        self._kind = fcntl.F_RDLCK if opened_for_writing else fcntl.F_WRLCK
-        self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
-        self.is_held = False
-        self.released_at = trio.current_time()
-        self.stopped_by = math.inf  # when dockerd should at the latest call the container stopped
-        self.had_turn = False
-
-    def take(self) -> None:
-        """Take the lease, unless dockerd has the file open. Raises OSError if leases are unsupported."""
-        with contextlib.suppress(BlockingIOError):
-            fcntl.fcntl(self._fd, fcntl.F_SETSIG, SIGNAL)
-            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, self._kind)
-            self.is_held = True
-
-    def is_awaited(self) -> bool:
-        """Return whether an open() is waiting for the lease's release."""
-        return self.is_held and fcntl.fcntl(self._fd, fcntl.F_GETLEASE) != self._kind
-
-    def release(self) -> None:
-        """Let a waiting open() proceed."""
-        self.is_held, self.released_at = False, trio.current_time()
-        with contextlib.suppress(OSError):  # the kernel has already ended the lease
-            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-
-    def close(self) -> None:
-        """Release the lease for good."""
-        os.close(self._fd)
+POLL_S = 0.003
+TURN_S = 10.0  # the longest turn; the usual one ends within 0.1 s
+STOPPING_S = 30.0  # how long dockerd may call a container running after it has deleted one of its endpoints
+REVIEW_S = 5.0  # how often to stop watching containers that run or were removed
 
 
 class Turns:
-    """Holds the leases, and gives starting containers their turns. ``run`` must be running."""
+    """Gives starting containers their turns, while ``run`` is running.
 
-    def __init__(self) -> None:
-        self._leases: dict[str, _Lease] = {}
-        self._queue: dict[str, None] = {}  # the containers that wait for a turn, in order of arrival
-        self._current = ""  # the container that has its turn
-        self._rush_until = -math.inf  # until when RUSH_TRACE_S applies
-        self._wake = trio.Event()
+    ``lacks_address`` says whether a container's start has yet to request an address from meshd.
+    ``unlocked`` returns once dockerd has finished what it is doing with a container.
+    """
 
-    def hold(self, containers: Iterable[ContainerFiles], *, booting: bool = False) -> None:
-        """Make these containers wait for their turn when they start, if their files allow leases."""
-        if booting:
-            self._rush_until = trio.current_time() + BOOT_S
-        for files in containers:
-            with contextlib.suppress(OSError):
-                if not files.saved().automatic_networks() or files.id in (self._current, *self._queue):
-                    continue
-                if files.id not in self._leases:
-                    self._leases[files.id] = _Lease(files)
-                lease = self._leases[files.id]
-                lease.stopped_by, lease.had_turn = trio.current_time() + STOPPING_S, False
-                if not lease.is_held:
-                    lease.take()
-        self._wake.set()
+    _watch: OpenWatch
+    _nursery: trio.Nursery
 
-    def held(self) -> set[str]:
-        """Return the containers that should not have sent a request, because they have not had a turn."""
-        return {id_ for id_, lease in self._leases.items() if not lease.had_turn or id_ in self._queue}
+    def __init__(
+        self,
+        installation: Installation,
+        lacks_address: Callable[[ContainerFiles], Awaitable[bool]],
+        unlocked: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self.installation, self._lacks_address, self._unlocked = installation, lacks_address, unlocked
+        self.overdue: set[str] = set()  # containers whose turn ran out, as it does during a `docker cp`
+        self._passed: set[str] = set()  # watched containers that may be sending a request
+        self._queued: dict[str, list[int]] = {}  # each waiting container's suspended calls of open()
+        self._stopped_by: dict[str, float] = {}
+        self._lock = trio.StrictFIFOLock()
+        self._current, self._scope = "", trio.CancelScope()  # the container that has its turn, and that turn
+        self._reopened = False  # dockerd has opened the current container's file again
+
+    async def run(self, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
+        """Give turns until the reported scope is cancelled. Raises OSError if fanotify is not available."""
+        with contextlib.ExitStack() as stack:
+            self._watch = watch = OpenWatch(self.installation, stack)
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(
+                    watch.run, lambda *args: self._nursery.start_soon(self._opened, *args)
+                )
+                task_status.started(self._nursery.cancel_scope)
+                while True:
+                    await trio.sleep(REVIEW_S)
+                    for container, path in watch.watched.copy().items():
+                        runs = ContainerFiles(self.installation, container).is_running()
+                        is_stopping = trio.current_time() < self._stopped_by.get(container, -math.inf)
+                        if (runs and not is_stopping) or not path.parent.exists():
+                            self.finish(container)
+
+    def hold(self, stopped: Iterable[ContainerFiles], stopping: Iterable[str]) -> None:
+        """Make these containers wait for their turn when they start."""
+        for container in stopping:
+            self._watch.add(container)
+            self._passed.discard(container)
+            self._stopped_by[container] = trio.current_time() + STOPPING_S
+        for files in stopped:
+            if files.id not in self._watch.watched:
+                self._watch.add(files.id)
+                if files.is_starting():  # it is too late to hold this container, so the others must wait
+                    self._passed.add(files.id)
+                    self._enqueue(files)
+
+    def is_held(self, container: str) -> bool:
+        """Return whether a container cannot have sent a request, because it has not had its turn."""
+        return container in self._watch.watched and container not in self._passed
 
     def finish(self, container: str) -> None:
-        """End a container's turn, because it has requested all its addresses."""
-        self._drop(container)
-        if self._queue:
-            self._rush_until = trio.current_time() + TURN_S
-        self._wake.set()
+        """End a container's turn and stop watching it, because it will send no further request."""
+        self._watch.remove(container)
+        self._passed.discard(container)
+        self.overdue.discard(container)
+        self._stopped_by.pop(container, None)
+        if container == self._current:
+            self._scope.cancel()
 
-    def _drop(self, container: str) -> None:
-        self._queue.pop(container, None)
-        self._current = "" if container == self._current else self._current
-        if (lease := self._leases.pop(container, None)) is not None:
-            lease.close()
+    async def _will_request(self, files: ContainerFiles) -> bool:
+        return files.may_request_next() and await self._lacks_address(files)
 
-    async def run(self) -> None:
-        """Give turns until cancelled."""
-        try:
-            with trio.open_signal_receiver(SIGNAL) as signals:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._work)
-                    async for _ in signals:
-                        self._wake.set()
-        finally:
-            for container in [*self._leases]:
-                self._drop(container)
-
-    async def _work(self) -> NoReturn:
-        while True:
-            self._wake = trio.Event()
-            for container, lease in [*self._leases.items()]:
-                try:
-                    if container != self._current and container not in self._queue:
-                        self._handle_lease(container, lease)
-                except OSError:
-                    self._drop(container)
-            self._advance()
-            is_busy = self._current or not all(lease.is_held for lease in self._leases.values())
-            with trio.move_on_after(POLL_S if is_busy else REVIEW_S if self._leases else math.inf) as scope:
-                await self._wake.wait()
-            if scope.cancelled_caught and not is_busy:
-                for container in [id_ for id_, lease in self._leases.items() if not lease.files.saved_ns()]:
-                    self._drop(container)
-
-    def _handle_lease(self, container: str, lease: _Lease) -> None:
-        """Queue a container that is starting. Let every other open() proceed, and take the lease again."""
-        if not lease.is_held:
-            lease.take()
-            if not lease.is_held and trio.current_time() > lease.released_at + TURN_S:
-                self._drop(container)  # another program keeps the file open
-        elif not lease.is_awaited():
-            pass
-        elif lease.files.may_request_next():
-            self._queue[container] = None
-        elif lease.files.is_running() and trio.current_time() > lease.stopped_by:
-            self._drop(container)
+    async def _opened(self, container: str, fd: int) -> None:
+        files = ContainerFiles(self.installation, container)
+        if await self._will_request(files) and container != self._current:
+            self._passed.discard(container)
+            self._enqueue(files).append(fd)
         else:
-            lease.release()
+            self._reopened |= container == self._current
+            self._watch.resume(fd)
 
-    def _advance(self) -> None:
-        """End the current turn if it is over, and begin the next."""
-        if self._current:
-            lease = self._leases[self._current]
-            files, age = lease.files, trio.current_time() - lease.released_at
-            patience_s = RUSH_TRACE_S if lease.released_at < self._rush_until else TRACE_S
-            if age > TURN_S or files.is_running():
-                self._drop(self._current)
-            elif age > patience_s and not files.traced_ns():
-                self._current = ""  # it was no start, or the start has failed
-        if not self._current and self._queue:
-            self._current = next(iter(self._queue))
-            del self._queue[self._current]
-            self._leases[self._current].had_turn = True
-            self._leases[self._current].release()
+    def _enqueue(self, files: ContainerFiles) -> list[int]:
+        if files.id not in self._queued:
+            self._nursery.start_soon(self._take_turn, files)
+        return self._queued.setdefault(files.id, [])
+
+    async def _take_turn(self, files: ContainerFiles) -> None:
+        async with self._lock:
+            self._current = files.id
+            self._passed.add(files.id)
+            self.overdue.discard(files.id)
+            for fd in self._queued.pop(files.id):
+                self._watch.resume(fd)
+            with trio.move_on_after(TURN_S) as limit, trio.CancelScope() as self._scope:
+                while await self._will_request(files) and not await self._was_inspected(files):
+                    pass
+                self._passed.discard(files.id)
+            if limit.cancelled_caught:
+                self.overdue.add(files.id)
+            self._current = ""
+
+    async def _was_inspected(self, files: ContainerFiles) -> bool:
+        """Wait, and return whether the open() was no start. Before Docker 28, inspections do it too."""
+        await trio.sleep(POLL_S)
+        if self.installation.is_at_least(28) or files.is_starting():
+            return False
+        self._reopened = False
+        await self._unlocked(files.id)
+        return not self._reopened and not files.is_starting()

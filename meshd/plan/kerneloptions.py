@@ -108,6 +108,7 @@ OPTIONAL = (
     MIRRED,
     Option("NET_SCH_TBF", "sch_tbf", "containers' bandwidth limits"),
     Option("BRIDGE_NETFILTER", "br_netfilter", "Kubernetes services and NetworkPolicy"),
+    Option("FANOTIFY_ACCESS_PERMISSIONS", "", "former addresses of Docker containers that start together"),
     Option("DEBUG_INFO_BTF", "", "acceleration"),
 )  # fmt: skip
 

@@ -126,7 +126,8 @@ class BootedHost:
             "systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit", f"--machine={self.machine}",
             f"--directory={self.root}", f"--network-namespace-path=/run/netns/{self.ns}", "--bind=/dev/net/tun",
             "--capability=all", "--private-users=no", "--resolv-conf=off", "--link-journal=no", "--console=pipe",
-            "--system-call-filter=@keyring bpf", "--drop-capability=CAP_SYS_TIME",  # see argv
+            "--system-call-filter=@keyring bpf fanotify_init fanotify_mark",
+            "--drop-capability=CAP_SYS_TIME",  # see argv
         ]  # fmt: skip
         with self.console.open("ab") as console:
             self._process = subprocess.Popen(

@@ -1,5 +1,8 @@
 """Containers of a real Docker engine keep their addresses, however they are restarted."""
 
+import json
+import signal
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,6 +11,7 @@ from realdocker import Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
 
@@ -85,4 +89,106 @@ def test_containers_that_start_together_keep_their_addresses_also_after_a_power_
         engine.host.kill()
         engine.crash()
         engine.begin(between=engine.host.start)
+        assert addresses(engine) == before
+
+
+class Project:
+    """A Compose project whose services are on meshd's networks, on Compose's own network, or on both."""
+
+    def __init__(self, engine, count):
+        kinds = (["blue"], ["blue", "red"], ["default", "blue"], ["default"])
+        services = {
+            f"s{i}": {"image": "box", "init": True, "restart": "always", "networks": kinds[i % 4]}
+            for i in range(count)
+        }
+        self.engine, self.file = engine, engine.dir / "compose.yaml"
+        self.endpoints = sum(len({*each["networks"]} - {"default"}) for each in services.values())
+        networks = {name: {"external": True} for name in ("blue", "red")}
+        self.file.write_text(json.dumps({"services": services, "networks": networks}))
+
+    def run(self, words):
+        command = ["env", f"DOCKER_HOST=unix://{self.engine.socket}", self.engine.compose, "-p", "shop"]
+        done = subprocess.run([*command, "-f", self.file, *words.split()], capture_output=True, check=False)
+        assert done.returncode == 0, done.stderr.decode()
+
+    def addresses(self):
+        def named():
+            return [each for each in self.engine.endpoints() if each["name"].startswith("shop")]
+
+        wait_for("all are named", 60, lambda: len(named()) == self.endpoints)
+        containers = json.loads(self.engine.well("inspect", *{each["name"] for each in named()}))
+        return {
+            (each["Name"], network): given["IPAddress"]
+            for each in containers
+            for network, given in each["NetworkSettings"]["Networks"].items()
+            if network in ("blue", "red")
+        }
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("engine", ["default"], indirect=True)
+def test_a_compose_project_keeps_its_addresses_through_every_kind_of_update(engine: Engine) -> None:
+    project = Project(engine, 12)
+    with engine.names_are_read(), ThreadPoolExecutor() as pool:
+        project.run("up -d")
+        before = project.addresses()
+        engine.well("create", "--name", "next", "box")
+        engine.well("commit", "next", "box")  # a new image
+        for commands in (["up -d"], ["up -d --force-recreate"], ["restart"], ["down", "up -d"]):
+            for words in commands:
+                stranger = pool.submit(engine.well, "run", "--rm", "--network", "blue", "box", "true")
+                project.run(words)
+                stranger.result()
+            assert project.addresses() == before, commands
+        engine.stop()
+        engine.start()
+        assert project.addresses() == before, "a restart of Docker"
+        engine.host.kill()
+        engine.crash()
+        engine.begin(between=engine.host.start)
+        assert project.addresses() == before, "a power cut"
+
+
+@pytest.mark.remedy("address-changed")
+@pytest.mark.parametrize("engine", ["default"], indirect=True)
+def test_containers_that_cannot_be_identified_get_fresh_addresses_and_status_says_so(engine: Engine) -> None:
+    project = Project(engine, 3)
+    with engine.names_are_read():
+        project.run("up -d")
+        before = project.addresses()
+        once = (
+            "ip=$(ping -c1 s0 | busybox grep -om1 '[0-9a-f][0-9a-f.:]\\{6,\\}'); echo $ip >/peer; sleep 9999"
+        )
+        engine.run("client", "blue", "--init", command=("sh", "-c", once))
+
+        def is_served():
+            return engine.docker("exec", "client", "sh", "-c", "ping -c1 -W1 $(cat /peer)").returncode == 0
+
+        wait_for("the client reaches s0", 30, is_served)
+    project.run("up -d --force-recreate")
+    with engine.names_are_read():
+        after = project.addresses()
+        with promise("a former address never leads to another container"):
+            assert {*after.values()}.isdisjoint(before.values())
+        wait_for("the alarm", 90, lambda: "could not keep their addresses" in str(engine.host.get("status")))
+        assert not is_served()
+        engine.well("restart", "client")
+        wait_for("the client reaches s0 again", 30, is_served)
+
+
+@pytest.mark.parametrize("engine", ["default"], indirect=True)
+def test_stopped_containers_can_be_archived_and_started_even_if_the_helper_hangs(engine: Engine) -> None:
+    def archive():
+        return engine.inside("timeout", "90", "tar", "-cf", f"{engine.dir}/backup.tar", f"{engine.dir}/data")
+
+    with engine.names_are_read() as helpers:
+        before = start(engine)
+        engine.well("stop", *NAMES)
+        assert archive() == 0
+        (helper,) = helpers
+        helper.send_signal(signal.SIGSTOP)
+        assert archive() == 0
+        assert helper.wait(60) == -signal.SIGKILL
+        wait_for("a new helper", 60, lambda: len(helpers) > 1)
+        engine.well("start", *NAMES)
         assert addresses(engine) == before

@@ -102,7 +102,7 @@ def choose(
     1. the lowest index that was never used;
     2. the index that has been free the longest, if that is at least COOLDOWN_S;
     3. if no owner is left to ask, the index that has been free the longest, however briefly;
-    4. an index that is kept for a stopped container, starting with the container that stopped first;
+    4. an index that is kept for a removed container, or else for a stopped one, oldest first;
     5. an index in a block inherited from a forgotten host, whose containers may still be using it.
 
     A host that keeps more than its part of KEPT_SHARE takes a kept index rather than ask for a block.
@@ -242,7 +242,7 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
 
 
 def _kept_for_return(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
-    """List the free indices in ``owned`` that are kept for stopped containers, oldest release first."""
+    """List the free indices in ``owned`` that are kept for absent containers, lowest rank first."""
     parts = [space.auto_part(block.start, block.end) for block in owned]
     free = (
         index

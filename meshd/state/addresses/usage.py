@@ -29,7 +29,7 @@ class NetworkUse:
         self.former: dict[int, tuple[EndpointId, ...]] = {}
         """Index -> the deleted endpoints that had it, according to their tombstones."""
         self.kept: dict[int, tuple[int, ...]] = {}
-        """Index -> the serial numbers of the releases by containers that may return (addresses/former.py)."""
+        """Index -> the ranks of the containers that had it and may return (addresses/former.py)."""
         self._used: list[int] = []
         # Newly used indices, which are merged into the sorted list only when that list is read. Inserting
         # 100,000 indices one by one would take quadratic time.
@@ -172,15 +172,15 @@ class Usage:
         """Record that an endpoint or a service has just released an index, which delays its reuse."""
         self._networks[network].released[index] = now
 
-    def keep_for_return(self, network: NetworkId, index: int, serial: int) -> None:
+    def keep_for_return(self, network: NetworkId, index: int, rank: int) -> None:
         """Have other endpoints avoid an index, because the container that released it may return."""
         kept = self._networks[network].kept
-        kept[index] = (*kept.get(index, ()), serial)
+        kept[index] = (*kept.get(index, ()), rank)
 
-    def unkeep_for_return(self, network: NetworkId, index: int, serial: int) -> None:
+    def unkeep_for_return(self, network: NetworkId, index: int, rank: int) -> None:
         """Undo ``keep_for_return``."""
         kept = self._networks[network].kept
-        if others := tuple(each for each in kept.pop(index, ()) if each != serial):
+        if others := tuple(each for each in kept.pop(index, ()) if each != rank):
             kept[index] = others
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:

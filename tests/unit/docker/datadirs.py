@@ -65,9 +65,6 @@ class DataDir:
             for file in ("hosts", "hostname", "hosts"):
                 self.write(self.folder(name) / file)
 
-    def joined(self, name, *addresses):
-        self.write(self.folder(name) / "hosts", "".join(f"{ip}\thost-{name}\n" for ip in addresses))
-
     def stop(self, name):
         (self.layer(name) / "merged").unlink(missing_ok=True)
         self.save(name, running=False)

@@ -47,7 +47,7 @@ class Dockerd:
         question = msgspec.json.encode(joining.Question("", NETWORK, "e1")).decode()
         return [
             msgspec.json.decode(each, type=ContainerFacts)
-            for each in await joining.answer("", question, is_up=True)
+            for each in await joining.answer("", "joining", question, is_up=True)
         ]
 
 

@@ -7,22 +7,25 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.addresses import changed
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError
 from meshd.docker.requesters import Requesters
 from meshd.docker.starts import Starts
 from meshd.model import text_ip
+from meshd.state import compose
 from tests.unit.docker.datadirs import DataDir, id_of
 from tests.unit.docker.dockerd import NET, NET2, blue, site
 
 
 class Docker:
-    """An engine, its data directory, and a helper that takes no leases."""
+    """An engine, its data directory, and a helper that gives no turns."""
 
     def __init__(self, engine, data):
         self.engine, self.data, self.host = engine, data, engine.cluster
         self.locked = []  # None if the API does not answer
         self.running, self.count = {}, 0
+        self.starts, self.member = Starts(""), []
 
     async def ask(self, verb, subject=""):
         if verb == "installation":
@@ -31,7 +34,9 @@ class Docker:
             if self.locked is None:
                 raise HelperError("no answer in time")
             return [id_of(name) for name in self.locked if id_of(name) in subject]
-        return [] if verb == "hold" else await Starts("").answer(verb, subject, is_up=True)
+        if verb == "member":
+            return self.member
+        return await self.starts.answer(verb, subject) if verb == "survey" else []
 
     async def connect(self, name, network=NET, **more):
         self.count += 1
@@ -106,21 +111,44 @@ async def test_a_container_keeps_its_address_on_each_network(tmp_path):
     assert {name: await start(name, NET2, NET) for name in "ba"} == before
 
 
-async def test_containers_that_wait_together_are_served_in_order_and_a_mistake_is_not_remembered(tmp_path):
-    one = await docker(tmp_path)
+def warning(one):
+    host = one.host
+    found = changed.alarm(host, host.features.endpoints.ctx.former_addresses, host.clock.wall_ms())
+    return found.summary if found else ""
+
+
+@pytest.mark.parametrize("driver", ["overlay2", "vfs"])
+async def test_containers_that_ask_together_get_fresh_addresses_and_are_reported(tmp_path, driver):
+    one = await docker(tmp_path, "26.1.5", driver)
     before = {name: await one.start(name) for name in "abc"}
     await one.stop(*"abc")
+    one.locked = [*"abc"]
     for name in "abc":
         one.data.begin(name)
-    after = {}
-    for name in "bac":  # b has overtaken a
-        after[name] = await one.connect(name)
-        one.data.joined(name, after[name][0])
-    assert after == {"a": before["b"], "b": before["a"], "c": before["c"]}
+    after = {name: await one.connect(name) for name in "bac"}
+    assert {each[0] for each in after.values()}.isdisjoint(each[0] for each in before.values())
     for name in "abc":
         await one.describe(name)
+    assert all(f"{name} ({before[name][0]} is now {after[name][0]})" in warning(one) for name in "abc")
+    one.host.world.time += 3601
+    assert not warning(one)
     await one.stop(*"abc")
     assert {name: await one.start(name) for name in "abc"} == after
+    assert not warning(one)
+
+
+async def test_a_container_that_was_mistaken_for_another_does_not_join(tmp_path):
+    one = await docker(tmp_path)
+    before = await one.start("a")
+    await one.stop("a")
+    one.data.begin("a")
+    one.member = ["other"]
+    with pytest.raises(AssertionError, match="mistook other for a"):
+        await one.connect("other")
+    await one.engine.stop(f"{one.count:064x}", NET, release=False)
+    one.data.stop("a")
+    one.member = ["a"]
+    assert await one.start("a") == before
 
 
 async def test_a_running_container_that_is_connected_again_keeps_its_address(tmp_path):
@@ -131,13 +159,31 @@ async def test_a_running_container_that_is_connected_again_keeps_its_address(tmp
     assert await one.connect("a") == before
 
 
-async def test_without_any_clue_the_lowest_address_that_meshd_chose_is_reused(tmp_path):
+@pytest.mark.parametrize(("names", "is_kept"), [("a", True), ("ab", False)])
+async def test_at_a_boot_without_traces_only_a_single_container_is_recognised(tmp_path, names, is_kept):
     one = await docker(tmp_path, "26.1.5", "vfs")
-    await one.start("fixed", ip="10.1.0.2")
-    before = {name: await one.start(name) for name in "ab"}
-    await one.stop("b", "fixed", "a")
+    before = [await one.start(name) for name in names]
+    await one.stop(*names)
     one.locked = None
-    assert {name: await one.start(name) for name in "ab"} == before
+    assert (await one.start(names[-1]) in before) == is_kept
+
+
+async def test_a_host_that_never_learns_names_reuses_the_lowest_address_that_meshd_chose(tmp_path):
+    one = Docker(await site(), DataDir(tmp_path))
+    await one.connect("fixed", ip="10.1.0.2")
+    before = {name: await one.connect(name) for name in "ab"}
+    for name in ("b", "fixed", "a"):
+        one.data.create(name)
+        await one.stop(name)
+    assert {name: await one.connect(name) for name in "ab"} == before
+
+
+async def test_a_restart_keeps_the_address_if_the_data_directory_cannot_be_read(tmp_path):
+    one = await docker(tmp_path)
+    before = {name: await one.start(name) for name in "ab"}
+    await one.stop(*"ab")
+    (one.data.root / "containers").chmod(0o777)
+    assert {name: await one.start(name) for name in "ba"} == before
 
 
 async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(tmp_path):
@@ -173,6 +219,21 @@ async def test_a_removed_containers_address_is_kept_no_longer(tmp_path):
     assert (await one.start("new"))[0] == before["b"]
 
 
+@pytest.mark.parametrize("reason", ["compose", "long run"])
+async def test_the_address_of_a_removed_service_is_given_away_only_before_a_stopped_ones(tmp_path, reason):
+    one = await docker(tmp_path, subnets=("10.1.0.0/28",))
+    labels = {f"label.{compose.SERVICE}": "db"} if reason == "compose" else {}
+    before = {name: (await one.start(name, **labels))[0] for name in ("stopped", "removed")}
+    one.host.world.time += 0 if labels else 600
+    before |= {name: (await one.start(name))[0] for name in ("job", *"abcdefghij")}
+    await one.stop("stopped", "removed", "job")
+    for name in ("removed", "job"):
+        shutil.rmtree(one.data.folder(name))
+    one.host.world.time += 86400
+    given = [(await one.start(name))[0] for name in "xyz"]
+    assert given == [before["job"], before["removed"], before["stopped"]]
+
+
 @pytest.mark.parametrize("driver", ["overlay2", "vfs"])
 async def test_a_recreated_container_gets_the_address_of_its_namesake(tmp_path, driver):
     one = await docker(tmp_path, "26.1.5", driver)
@@ -206,4 +267,4 @@ async def test_a_helper_that_hangs_does_not_keep_a_container_from_starting(tmp_p
     before = await one.start("a")
     await one.stop("a")
     one.ask = lambda *_: trio.Event().wait()
-    assert await one.start("a") == before
+    assert (await one.start("a"))[0] not in ("", before[0])

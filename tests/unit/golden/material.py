@@ -282,6 +282,9 @@ LOCAL_ITEMS: dict[str, Item] = {
     "former-address": Item(
         Kind.FORMER_ADDRESS, B, Version(3, 0, A), FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 3)
     ),
+    "former-address-recreatable": Item(
+        Kind.FORMER_ADDRESS, b"\xb8" * 16, Version(4, 0, A), FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 4, True)
+    ),
     "attachment-container": Item(
         Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
     ),
