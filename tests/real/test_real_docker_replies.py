@@ -21,10 +21,10 @@ UDP_CLIENT = UDP + "s.settimeout(1); s.connect((sys.argv[1], 9090)); s.send(b'he
 def networks(engines):
     """An engine with the network blue, and with networks whose names sort before it."""
     here = engines[0]
-    for name, *flags in (["blue"], ["amber"], ["side", "--opt", "default-route=no"]):
+    for name, *flags in (["blue", "--ipv6"], ["amber", "--ipv6"], ["side", "--opt", "default-route=no"]):
         here.host.json("network", "create", name, *flags)
         here.join(name)
-    here.well("network", "create", "app_default")
+    here.well("network", "create", "--ipv6", "--subnet", "fd00:a::/64", "app_default")
     return here
 
 
@@ -60,6 +60,9 @@ def test_a_backend_answers_after_another_network_has_taken_its_default_route(rea
             engine.well(*command, "web1")
             answers_everywhere(real_lab)
             assert default_network(engine) == other
+        own = engine.ip("web1", "blue", 6)
+        reply = engine.well("exec", "web1", "ip", "-6", "route", "get", "2001:db8::1", "from", own)
+        assert f"via {engine.networks('web1')['blue']['IPv6Gateway']} " in reply
         engine.well("network", "disconnect", "blue", "web1")
         engine.well("network", "connect", "blue", "web1")
         answers_everywhere(real_lab)

@@ -1,7 +1,9 @@
 """Labels, health and service names of real Docker containers."""
 
 import json
+import re
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from realdocker import IMAGE, image
@@ -233,3 +235,16 @@ def test_a_label_that_is_moved_from_the_image_to_the_container_takes_effect(pair
     here.well("rm", "-f", "cart1")
     here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
     cart_answers(here)
+
+
+def test_the_manuals_workarounds_make_a_containers_own_name_its_ipv4_address(pair):
+    here, _ = pair
+    page = (Path(__file__).parents[2] / "docs/docker.md").read_text()
+    sysctl = "=".join(re.search(r"sysctls:\s+(\S+): (\S+)", page).groups())
+    edit = re.search(r"hosts=.*", page)[0]
+    debian = [f"--volume={each}:{each}:ro" for each in ("/usr", "/lib", "/lib64") if Path(each).exists()]
+    for flags, first in ((["--sysctl", sysctl], "true"), ([], edit)):
+        script = f"{first}; /usr/bin/hostname -i; /usr/bin/hostname -I"
+        shown = here.well("run", "--rm", "--network", "blue", *debian, *flags, IMAGE, "sh", "-c", script)
+        by_name, of_interface = shown.split()
+        assert by_name == of_interface
