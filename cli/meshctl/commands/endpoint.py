@@ -106,17 +106,10 @@ def drain(
     """
     if timeout is not None and not wait:
         raise WrongUsage("--timeout has no effect without --wait", "add --wait")
-    found = _set_draining(invocation.client, name, where, "drain")
+    found = set_draining(invocation.client, _find_id(invocation.client, name, where), "drain")
     if wait:
         with progress("waiting for its connections to end"):
-            left = wait_until_idle(invocation.client, found["id"], WAIT_S if timeout is None else timeout)
-        if left["open"] or left["unanswered"]:
-            why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
-            silent = f"; no answer from {first_few(left['unanswered'])}" if left["unanswered"] else ""
-            raise Failed(
-                f"{found['name']} is still draining ({why}{silent})",
-                "wait longer with --timeout, or stop the container anyway",
-            )
+            require_idle(invocation.client, found, WAIT_S if timeout is None else timeout)
     state = "is drained and has no connections" if wait else "is draining"
     invocation.emit(found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} {state}"])
 
@@ -126,18 +119,34 @@ def drain(
 @click.pass_obj
 def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
     """Let a drained endpoint receive new connections again."""
-    found = _set_draining(invocation.client, name, where, "undrain")
+    found = set_draining(invocation.client, _find_id(invocation.client, name, where), "undrain")
     invocation.emit(
         found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} is not draining"]
     )
 
 
-def _set_draining(client: Client, name: str, where: dict[str, str | None], action: str) -> dict[str, Any]:
-    id_ = find_endpoint(client.get("endpoints", **where), name)["id"]
+def _find_id(client: Client, name: str, where: dict[str, str | None]) -> str:
+    return str(find_endpoint(client.get("endpoints", **where), name)["id"])
+
+
+def set_draining(client: Client, id_: str, action: str) -> dict[str, Any]:
+    """Drain or undrain an endpoint, and warn if some hosts have not confirmed the change."""
     found: dict[str, Any] = client.for_all_hosts().post("endpoints", action, id_)[1]
     if found["unconfirmed"]:
         warn(f"not yet confirmed by {first_few(found['unconfirmed'])} (meshctl members)")
     return found
+
+
+def require_idle(client: Client, drained: Record, timeout_s: float) -> None:
+    """Wait until a draining endpoint has no connections. Raises Failed after the timeout."""
+    left = wait_until_idle(client, drained["id"], timeout_s)
+    if left["open"] or left["unanswered"]:
+        why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
+        silent = f"; no answer from {first_few(left['unanswered'])}" if left["unanswered"] else ""
+        raise Failed(
+            f"{drained['name']} is still draining ({why}{silent})",
+            "wait longer with --timeout, or stop the container anyway",
+        )
 
 
 def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str, Any]:

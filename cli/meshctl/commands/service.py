@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from meshctl import batch, checkoptions
+from meshctl.commands import servicedrain
 from meshctl.group import Group, combine_options, repeatable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
@@ -85,6 +86,10 @@ def service() -> None:
     address over the service's healthy backends. If several networks have a service with the same name, write
     NETWORK/NAME.
     """
+
+
+service.add_command(servicedrain.drain)
+service.add_command(servicedrain.undrain)
 
 
 @service.command()
