@@ -42,27 +42,22 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
   echo "$POSTGRES_PASSWORD" | initdb --no-sync --pwfile=/dev/stdin
   echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
   echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
-  for script in /docker-entrypoint-initdb.d/*.sh; do [ ! -e "$script" ] || . "$script"; done
 fi
 exec "$@"
 """
 
 SHOP = """#!/bin/sh
 printf 'Content-Type: text/plain\\r\\n\\r\\n'
-[ -n "$QUERY_STRING" ] || exec echo Welcome to the shop
-exec 2>&1
-export PGCONNECT_TIMEOUT=3
-item=$QUERY_STRING
-psql "$DATABASE" -qtA -c 'set client_min_messages = error' -c 'create table if not exists stock (item text primary key)' \\
-  -c "insert into stock values ('$item') on conflict do nothing" -c 'select item from stock' | sed 's/^/database /'
-psql "$REPLICA" -qtA -c 'select item from stock where pg_is_in_recovery()' | sed 's/^/replica /'
-for key in a b c; do  # these keys belong to different thirds of the hash slots
-  timeout 3 valkey-cli -c -h "$CACHE" sadd $key "$item" >/dev/null
-  timeout 3 valkey-cli -c -h "$CACHE" smembers $key | sed "s/^/cache-$key /"
-done
+[ -n "$QUERY_STRING" ] || exec echo "Welcome to the shop, version $VERSION"
+exec psql "$DATABASE" -qtAc "insert into orders values ($QUERY_STRING) returning 'ordered ' || id" 2>&1
 """
-"""A CGI script. ``/?ITEM`` stores the item, and answers with a line "STORE ITEM" for each item in each of STORES."""
-STORES = ("database", "replica", "cache-a", "cache-b", "cache-c")
+"""A CGI script. ``/?NUMBER`` stores an order, over a new connection to the database. It never retries."""
+
+MIGRATE = """#!/bin/sh -e
+[ "$VERSION" != broken ]
+psql "$DATABASE" -c 'create table if not exists orders (id int primary key)' \\
+  -c "alter table orders add if not exists added_in_$VERSION text"
+"""
 
 
 @dataclass(frozen=True)
@@ -92,9 +87,11 @@ class Recipe:
             for place, text in {**ACCOUNTS, **self.texts}.items():
                 tar.addfile(_entry(place, mode=0o755, size=len(text.encode())), io.BytesIO(text.encode()))
 
-    def import_command(self, archive: str, name: str) -> list[str]:
-        """Return the command that makes the image ``name`` from the archive."""
-        changes = (f"--change={line}" for line in (f"ENV PATH={PATH}", *self.settings))
+    def import_command(self, archive: str, name: str, docker: int) -> list[str]:
+        """Return the command that makes the image ``name`` from the archive, on that version of Docker."""
+        # Docker 20.10 cannot import a stop signal, so there the servers get SIGTERM.
+        settings = [line for line in self.settings if docker > 20 or not line.startswith("STOPSIGNAL")]
+        changes = (f"--change={line}" for line in (f"ENV PATH={PATH}", *settings))
         return ["docker", "import", *changes, archive, name]
 
 
@@ -108,24 +105,28 @@ RECIPES = {
     "postgres:17": Recipe(
         ['ENTRYPOINT ["docker-entrypoint.sh"]', 'CMD ["postgres"]', f"ENV PGDATA={DATA}", "STOPSIGNAL SIGINT"],
         [
-            *(f"{POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_basebackup", "pg_isready")),
+            *(f"{POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_basebackup", "pg_dump", "pg_isready")),
             *(f"{POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "libpqwalreceiver")),
             "/usr/share/postgresql/17",
             "/usr/share/zoneinfo/Etc",
         ],
         texts={"/usr/local/bin/docker-entrypoint.sh": START_POSTGRES},
-        folders={DATA: POSTGRES_UID, "/var/run/postgresql": POSTGRES_UID, "/docker-entrypoint-initdb.d": 0},
+        folders={DATA: POSTGRES_UID, "/var/run/postgresql": POSTGRES_UID},
     ),
     "valkey/valkey:8": Recipe(
         ['CMD ["valkey-server"]', "WORKDIR /data"],
         ["/usr/bin/valkey-server", "/usr/bin/valkey-cli"],
         folders={"/data": 0},
     ),
-    "shop-api": Recipe(
-        ['CMD ["sh", "-c", "trap exit TERM; httpd -f -p 8000 -h /www & wait"]'],
-        [f"{POSTGRES}/bin/psql", "/usr/bin/valkey-cli"],
-        texts={"/www/cgi-bin/index.cgi": SHOP, "/www/metrics": "shop_open 1\n"},
-    ),
+    **{
+        f"shop-api:{version}": Recipe(
+            # This server drops its open requests at the stop signal.
+            ['CMD ["sh", "-c", "trap exit TERM; httpd -f -p 8000 -h /www & wait"]', f"ENV VERSION={version}"],
+            [f"{POSTGRES}/bin/psql"],
+            texts={"/www/cgi-bin/index.cgi": SHOP, "/www/metrics": "shop_open 1\n", "/usr/local/bin/migrate": MIGRATE},
+        )
+        for version in ("1", "2", "broken")
+    },
     "traefik:v3.7": Recipe(['ENTRYPOINT ["traefik"]'], programs=[webtools.traefik]),
     "prom/prometheus": Recipe(
         ['ENTRYPOINT ["prometheus"]', 'CMD ["--config.file=/etc/prometheus/prometheus.yml"]'],

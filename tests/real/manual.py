@@ -18,6 +18,12 @@ Shell = Callable[[str, str], subprocess.CompletedProcess[str]]
 """Types a line on the named host. The result's ``stdout`` includes the error output."""
 
 
+def sections(text: str) -> dict[str, str]:
+    """Return the text below each second-level heading, by heading."""
+    _, *parts = re.split(r"(?m)^## (.*)\n", text)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
 def steps(text: str) -> list[tuple[str, str, str]]:
     """Return the host, the command line and the output shown for each step of the text, in order.
 

@@ -1,31 +1,122 @@
-"""docs/compose.md, typed as printed on three hosts booted by systemd. The application must then recover from restarts
-and reboots with no manual step, with all its data and at the same addresses."""
+"""docs/compose.md and docs/compose-additions.md, typed as printed on three hosts booted by systemd, under a steady client.
+No confirmed order may be lost, and requests may fail only where the guide announces downtime."""
 
+import re
+
+import manual
 import pytest
 from booted import BootedHost
-from bootedmesh import VERSION
-from movedshop import moved
+from bootedmesh import NEXT, VERSION, has_version
+from movedshop import GUIDE, Shop, on_one_host
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 
 
-@pytest.mark.parametrize("docker", [26, 28])
-def test_the_moved_application_recovers_from_restarts_and_reboots(
-    docker, packages, tmp_path, record_property
-):
-    with moved(packages[VERSION], docker, tmp_path) as shop:
-        with shop.recovers_from("a restart of all containers"):
-            shop.on_all(lambda host: host.sh("docker restart $(docker ps --quiet)"))
-        for host in shop.hosts:
-            with shop.recovers_from(f"a reboot of {host.name}"):
-                host.power_off()
-                host.clear_network()
-                host.boot()
-        with shop.recovers_from("a power cut on all hosts"):
-            shop.on_all(BootedHost.pull_the_plug)
-            shop.on_all(BootedHost.clear_network)
-            shop.on_all(BootedHost.boot)
-    for event, seconds in shop.recoveries.items():
-        record_property(
-            "figure", f"Docker {docker}: the shop works {seconds:.0f} s after the start of {event}"
-        )
+def move_onto_meshd(shop: Shop) -> None:
+    preparation, switch = GUIDE["Move onto meshd"].split("### 3. Switch over")
+    with shop.serving("Form a cluster and change the file"):
+        manual.follow(preparation, shop.shell)
+    with shop.serving("Switch over", downtime=True):
+        manual.follow(switch, shop.shell)
+        shop.on_meshd = True
+    assert "shop_default" not in shop.hosts[0].sh("docker network ls")
+
+
+def add_additions(shop: Shop) -> None:
+    for heading in ("HTTPS", "Replicated databases", "Monitoring"):
+        shop.follow(heading)
+    shop.use_additions()
+
+
+def update_the_application(shop: Shop) -> None:
+    shop.follow("Update the application")
+
+
+def roll_back_a_failed_migration(shop: Shop) -> None:
+    choose, *_, update, _check = (line for _, line, _ in manual.steps(GUIDE["Update the application"]))
+    with shop.serving("A failed migration and its rollback"):
+        assert shop.shell("host1", f"{choose.replace('=2', '=broken')} && {update}").returncode != 0
+        assert "shop-api:broken" not in shop.hosts[0].sh("docker ps")
+        assert "nothing was drained" in shop.shell("host2", update).stdout
+        done = shop.shell("host1", f"{choose} && {update}")
+        assert done.returncode == 0, done.stdout
+
+
+def update_meshd(shop: Shop) -> None:
+    shop.follow("Update meshd")
+    assert all(has_version(host, host, NEXT) for host in shop.hosts)
+
+
+def move_services(shop: Shop) -> None:
+    with_data, without_data = GUIDE["Move a service to another host"].split("### Without data")
+    shop.database_host = "host3"
+    with shop.serving("Move the database", downtime=True):
+        manual.follow(with_data, shop.shell)
+    assert "postgres" not in shop.hosts[0].sh("docker ps --all")
+    with shop.serving("Move web and api"):
+        manual.follow(without_data, shop.shell)
+    assert "shop-api" not in shop.hosts[1].sh("docker ps --all")
+    assert "shop-api:2" in shop.hosts[2].sh("docker ps")
+
+
+def back_up(shop: Shop) -> None:
+    orders = shop.orders()
+    shop.follow("Back up")
+    (restore,) = re.findall(r"`(docker compose exec .*)`", GUIDE["Back up"])
+    shop.shell(
+        "host3",
+        f"docker compose exec db psql -U postgres -c 'create database restored'; {restore} -d restored",
+    )
+    assert not shop.missing(orders, "host3", "docker compose exec db psql -d restored")
+
+
+def restart_and_reboot(shop: Shop) -> None:
+    with shop.recovers_from("a restart of all containers"):
+        shop.on_all(lambda host: host.sh("docker restart $(docker ps --quiet)"))
+    for host in shop.hosts:
+        with shop.recovers_from(f"a reboot of {host.name}"):
+            host.power_off()
+            host.clear_network()
+            host.boot()
+    with shop.recovers_from("a power cut on all hosts"):
+        shop.on_all(BootedHost.pull_the_plug)
+        shop.on_all(BootedHost.clear_network)
+        shop.on_all(BootedHost.boot)
+
+
+def remove_additions(shop: Shop) -> None:
+    shop.has_additions = False
+    shop.follow("Remove the additions")
+
+
+def remove_meshd(shop: Shop) -> None:
+    shop.on_meshd, shop.database_host = False, "host1"
+    way_back, removal = GUIDE["Remove meshd"].split("The shop no longer uses meshd.")
+    with shop.serving("Return to one host", downtime=True):
+        manual.follow(way_back, shop.shell)
+    with shop.serving("Remove meshd"):
+        manual.follow(removal, shop.shell)
+    for host in shop.hosts:
+        assert "meshd" not in host.sh("docker network ls; nft list ruleset; ls /etc /var/lib")
+
+
+MAINTENANCE = (update_the_application, roll_back_a_failed_migration, update_meshd, move_services, back_up)
+PLAIN = (move_onto_meshd, *MAINTENANCE, remove_meshd)
+WITH_ADDITIONS = (
+    move_onto_meshd,
+    add_additions,
+    *MAINTENANCE,
+    restart_and_reboot,
+    remove_additions,
+    remove_meshd,
+)
+TASKS = {20: PLAIN, 26: WITH_ADDITIONS, 28: WITH_ADDITIONS}
+
+
+@pytest.mark.parametrize("docker", TASKS)
+def test_the_guide_loses_no_data_and_its_updates_lose_no_request(docker, packages, tmp_path, record_property):
+    with on_one_host(packages[VERSION], packages[NEXT], docker, tmp_path) as shop:
+        for task in TASKS[docker]:
+            task(shop)
+    for figure in (*shop.figures, f"all {len(shop.orders())} confirmed orders are in the database"):
+        record_property("figure", f"Docker {docker}: {figure}")
