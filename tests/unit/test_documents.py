@@ -36,7 +36,7 @@ def shown(page: Path) -> list[str]:
     blocks = re.findall(r"(?m)^ {4,}.*$", text)
     quoted = re.findall(r"`([^`\n]+)`", re.sub(r"(?m)^ {4,}.*$", "", text))
     lines = [re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| kubectl .*", "", each) for each in (*blocks, *quoted)]
-    lines = [each.replace("meshctl -o json ", "meshctl ") for each in lines]
+    lines = [part.replace("meshctl -o json ", "meshctl ") for each in lines for part in each.split(" && ")]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
 
 
