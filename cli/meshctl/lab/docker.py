@@ -9,12 +9,12 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 import tarfile
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from meshctl import children
 from meshctl.errors import Failed
 from meshctl.lab import files
 from meshctl.lab.host import Host, wait_for
@@ -25,19 +25,21 @@ CGROUPS = Path("/sys/fs/cgroup")
 PACKAGES = {"dockerd": "docker.io", "busybox": "busybox-static", "systemd-socket-activate": "systemd"}
 
 ENGINE = """
+cgroup=$1
+shift
 mount --bind /proc/sys/net /proc/sys/net
 mount --rbind /proc/sys /proc/sys
 mount -o remount,bind,ro /proc/sys
 nice -n -10 systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
-  "$1" -m meshd --config /dev/null --docker-names &
+  "$@" --config /dev/null --docker-names &
 # On a real host, Docker finds forwarding off, and therefore sets the policy of FORWARD to DROP.
 [ -e /run/docker.json ] || echo 0 >/proc/sys/net/ipv4/ip_forward
 echo '{}' >/run/docker.json
 export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
 exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
-  --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2"
+  --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$cgroup"
 """
-"""A shell script that starts dockerd. Its arguments are meshd's Python and the name of the host's cgroup.
+"""A shell script that starts dockerd. Its arguments are the name of the host's cgroup and meshd's command.
 
 As on the rest of the host, only network sysctls are writable. systemd-socket-activate stands in for
 meshd-docker-names.socket, and gives the helper the same priority as its unit does.
@@ -58,13 +60,14 @@ def check() -> None:
 
 def start(hosts: Sequence[Host]) -> None:
     """Start an engine on each host that has none. Raises Failed."""
+    meshd = children.command("meshd")
     starting = [host for host in hosts if not _is_running(host)]
     for host in starting:
         script = _cgroup_mounts() + ENGINE
         alone = ("unshare", "--pid", "--fork", "--mount-proc", "--propagation", "slave")
         with (host.dir / "docker.log").open("ab") as log:
             subprocess.run(
-                ["setsid", "--fork", *host.argv(*alone, "sh", "-euc", script, "sh", sys.executable, host.ns)],
+                ["setsid", "--fork", *host.argv(*alone, "sh", "-euc", script, "sh", host.ns, *meshd)],
                 env=host.environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True,
             )  # fmt: skip
     for host in starting:

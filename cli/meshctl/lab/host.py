@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from meshctl import children
 from meshctl.client import Client
 from meshctl.errors import Failed, Unreachable
 from meshctl.lab import daemon, files, wires
@@ -208,7 +209,7 @@ class Host:
             return
         listener = self.dir / "run" / "acceleration.sock"
         listener.unlink(missing_ok=True)
-        command = self.argv(sys.executable, "-P", "-m", "meshd", "--acceleration-loader")
+        command = self.argv(*children.command("meshd", "--acceleration-loader"))
         with self.log.open("ab") as log:
             self._loading = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True

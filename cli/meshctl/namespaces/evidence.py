@@ -16,6 +16,7 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 from meshcni import plugin
+from meshctl import children
 from meshctl.errors import Unreachable
 from meshctl.namespaces import lookup, probe
 from meshctl.namespaces.resolver import MESHD
@@ -228,7 +229,7 @@ def _inspect_containers(
                 "name": dns_name,
                 "only_sockets": only_sockets,
             }
-            command = [sys.executable, "-P", "-m", SURVEY_MODULE, json.dumps(inquiry)]
+            command = children.command(SURVEY_MODULE, json.dumps(inquiry))
             start = partial(
                 subprocess.Popen, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
             )

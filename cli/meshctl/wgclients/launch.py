@@ -1,12 +1,11 @@
 """Starts the clients' helper on a host where systemd does not."""
 
-import os
 import socket
 import subprocess
-import sys
 import time
 from pathlib import Path
 
+from meshctl import children
 from meshctl.errors import Failed
 
 START_S = 60.0
@@ -29,8 +28,7 @@ def start(api_socket: str) -> None:
         return
     command = ["--socket", str(Path(api_socket).absolute()), "client", "serve", "--on-demand"]
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "meshctl", *command],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+        children.command("meshctl", *command),
         cwd="/",
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
