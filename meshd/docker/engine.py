@@ -19,6 +19,7 @@ import structlog
 import trio
 
 from meshd.config import API_READ_BYTES
+from meshd.runtime import units
 from meshd.state import compose
 from meshd.state.readiness import Health
 
@@ -212,7 +213,7 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
     """
     running: dict[str, _Running] = {}
-    async with await trio.open_unix_socket(path) as stream:
+    async with await connect(path) as stream:
         events = Exchange(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
@@ -368,6 +369,12 @@ def describe_error(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error) or "the connection broke"
 
 
+async def connect(path: str) -> trio.SocketStream:
+    """Connect to the engine, but never start a stopped one. Raises OSError, trio.TooSlowError."""
+    with trio.fail_after(ANSWER_S):
+        return await units.connect("docker", path)
+
+
 async def get(path: str, what: str, form: type[T]) -> T:
     """Fetch and decode a JSON document. Raises UNANSWERED, trio.TooSlowError."""
     return msgspec.json.decode(await fetch(path, what), type=form)
@@ -376,7 +383,7 @@ async def get(path: str, what: str, form: type[T]) -> T:
 async def fetch(path: str, what: str) -> bytes:
     """Fetch ``what`` from the engine whose socket is at ``path``. Raises UNANSWERED, trio.TooSlowError."""
     with trio.fail_after(ANSWER_S):
-        async with await trio.open_unix_socket(path) as stream:
+        async with await connect(path) as stream:
             exchange = Exchange(stream)
             await exchange.ask(what)
             return await exchange.body()

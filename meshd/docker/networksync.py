@@ -15,6 +15,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import docker_host_options
 from meshd.docker import synccommand
 from meshd.errors import MeshdError
+from meshd.runtime import units
 from meshd.runtime.cluster import Cluster
 from meshd.state.store import Change
 
@@ -65,6 +66,7 @@ class NetworkSync:
 
     async def _sync(self) -> None:
         try:
+            await units.wait_started("docker", self._cluster.settings.docker.socket)
             with trio.fail_after(ANSWER_S):
                 reason = _failure_reason(await self._output())
         except trio.TooSlowError:

@@ -101,7 +101,7 @@ async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) ->
             nursery.start_soon(retry, container, running[container])
         return [] if found is None else [found]
 
-    async with await trio.open_unix_socket(path) as stream, trio.open_nursery() as nursery:
+    async with await engine.connect(path) as stream, trio.open_nursery() as nursery:
         events = engine.Exchange(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
         listed = await engine.get(path, "/containers/json", list[engine.ContainerSummary])

@@ -6,8 +6,11 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
+import trio
+
 from meshd.config import Settings
 from meshd.errors import ConfigError
+from meshd.runtime import units
 
 
 def command(settings: Settings) -> list[str]:
@@ -27,5 +30,6 @@ def main(settings: Settings) -> NoReturn:
     """
     if not settings.docker.sync_networks:
         raise ConfigError("[docker] sync_networks is off in the configuration file", "meshctl reload")
+    trio.run(units.wait_started, "docker", settings.docker.socket)  # the daemon cannot tell without D-Bus
     argv = command(settings)
     os.execv(argv[0], argv)  # noqa: S606 - no shell
