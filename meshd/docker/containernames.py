@@ -113,7 +113,10 @@ class ContainerNames:
                 self._failure = failure
                 self.review()
             # Starting containers need the helper, so replace one that had worked at once.
-            await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
+            with trio.CancelScope() as backoff:
+                if follow == self._follow_helper and not isinstance(failure, trio.TooSlowError):
+                    self.proxies.backoff = backoff
+                await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
 
     def review(self) -> None:
         """Raise the alarm docker-names if Docker's containers have been without names for a while."""
@@ -165,6 +168,7 @@ class ContainerNames:
             nursery.cancel_scope.cancel()
 
         settings = self._cluster.settings
+        self.proxies.end_backoff()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with trio.socket.from_stdlib_socket(ours) as channel, theirs:

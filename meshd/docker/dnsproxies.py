@@ -197,6 +197,7 @@ class DnsProxies:
         self._connections = FairSlots(connections_max(), trio.CancelScope.cancel)
         self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
         self.expected = False  # whether a starting container should wait for the helper
+        self.backoff: trio.CancelScope | None = None  # the wait for the next helper, unless the last one hung
         self.link: HelperLink | None = None
         self.sandboxes = Sandboxes()
         self.trouble = ""  # why the helper cannot reach Docker
@@ -226,6 +227,7 @@ class DnsProxies:
             found = self._containers.get(key)
             return not self.expected or (not self._changed.is_set() and (not found or found.intercepted))
 
+        self.end_backoff()
         if self.expected:
             self.changed()
             await self.until(is_ready, JOIN_S)
@@ -239,6 +241,12 @@ class DnsProxies:
     def _notify(self) -> None:
         self._progress.set()
         self._progress = trio.Event()
+
+    def end_backoff(self) -> None:
+        """Try the helper again now, and have starting containers wait for the result."""
+        if self.backoff is not None:
+            self.backoff.cancel()
+            self.backoff, self.expected = None, True
 
     def note_helper_unreachable(self) -> None:
         """Note that the helper cannot be reached, so that starting containers do not wait for it."""
