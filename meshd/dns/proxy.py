@@ -20,6 +20,7 @@ from meshd.runtime import wakeups
 DOCKER = (DOCKER_RESOLVER, 53)
 OPEN_QUERIES_MAX = 1024  # per container; Docker's resolver has the same limit
 PROBE_S = 3.0
+LINGER_S = 1.0  # how long a cancelled proxy waits for the replies to its open UDP queries
 BEAT_S = 1.0  # the interception survives two missed heartbeats (intercept.ALIVE_S)
 
 # A query for the SOA record of the cluster's domain, without its id. Only meshd can answer it.
@@ -68,18 +69,33 @@ class Proxy:
         self._docker: _Exchange | None = None
         self._opening = trio.Lock()  # held while ``_docker`` is being replaced
         self._prober: Any = None
+        self._stopping = False
         # Admits one TCP query per turn of the event loop, so that many connections get no larger share.
         self._tcp_turn = trio.Lock()
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Serve until cancelled. Then finish the open UDP queries, and leave new ones in the socket."""
         tcp.limit_buffers(self._tcp)
+        lingering = trio.CancelScope(shield=True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(self._tcp)])
-            with contextlib.suppress(OSError):  # now, because the helper may be away at the first query
-                await self._exchange(nursery)
-            nursery.start_soon(self._keep_beating)
-            await self._read_queries(nursery)
+            nursery.start_soon(self._serve_udp, lingering)
+            try:
+                await self._keep_beating()
+            finally:
+                self._stopping, lingering.deadline = True, trio.current_time() + LINGER_S
+                trio.lowlevel.notify_closing(self._udp)  # interrupts only the wait for a query
+
+    async def _serve_udp(self, scope: trio.CancelScope) -> None:
+        with scope:
+            async with trio.open_nursery() as nursery:
+                with contextlib.suppress(OSError):  # now, because the helper may be away at the first query
+                    await self._exchange(nursery)
+                with contextlib.suppress(trio.ClosedResourceError):
+                    await self._read_queries(nursery)
+                while self._docker is not None and self._docker.is_waiting():  # noqa: ASYNC110
+                    await trio.sleep(0.01)
+                scope.cancel()
 
     async def _keep_beating(self) -> NoReturn:
         while True:
@@ -108,8 +124,8 @@ class Proxy:
                 return reply[:2] == query[:2] and reply[6:8] == b"\0\1"  # one record in the answer section
         return False
 
-    async def _read_queries(self, nursery: trio.Nursery) -> NoReturn:
-        while True:
+    async def _read_queries(self, nursery: trio.Nursery) -> None:
+        while not self._stopping:
             request, peer = await self._udp.recvfrom(message.MESSAGE_MAX_BYTES)
             if not message.is_request(request):
                 continue
@@ -206,6 +222,10 @@ class _Exchange:
     def is_closed(self) -> bool:
         """Return whether an error has ended the exchange."""
         return self._sock.fileno() < 0
+
+    def is_waiting(self) -> bool:
+        """Return whether a reply may still arrive."""
+        return bool(self._open) and not self.is_closed()
 
     async def send(self, request: bytes, peer: Any) -> None:
         """Pass a query on. It keeps its id, unless another open query has the same. Raises OSError."""

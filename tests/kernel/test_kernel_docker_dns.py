@@ -147,6 +147,15 @@ async def test_two_programs_that_use_the_same_id_each_get_their_own_reply(sandbo
                 assert (reply[:2], label in reply) == (b"ID", True)
 
 
+async def test_a_proxy_that_stops_still_passes_on_dockers_reply(sandbox, lasting, monkeypatch):
+    monkeypatch.setattr(proxy, "LINGER_S", 30)
+    with dnssite.connect(sandbox.ns, DOCKER) as sock:
+        async with proxied(sandbox):
+            sock.send(query("slow.example"))
+            assert await look_up(sock, "ours") == FROM_MESHD
+        assert b"slow" in sock.recv(512)
+
+
 async def test_a_query_fails_at_once_while_dockers_resolver_is_away(sandbox, lasting):
     with dnssite.connect(sandbox.ns, DOCKER) as sock:
         async with proxied(sandbox):
