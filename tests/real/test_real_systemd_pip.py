@@ -1,5 +1,5 @@
 """meshd installed by pip on a host booted by systemd, by docs/install.md's lines and by what `make install` runs: up, down
-and gone."""
+and gone. The main commands must work from a wheel as they do from the Debian package."""
 
 import json
 import re
@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from booted import ROOT, BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, Container, ask, main_pid, wait_in_sync, wait_ready
+from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
+from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, install, main_pid, wait_in_sync, wait_ready
+from realdocker import image
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -20,10 +21,10 @@ OTHER_PYTHON = "cp -L /usr/bin/python3 /usr/local/bin/python-site; PYTHON=python
 SECTION = "## By pip"
 
 
-@pytest.fixture
-def host(tmp_path: Path) -> Iterator[BootedHost]:
-    """A booted host with Debian's python3-venv, and in its root's home the wheels of meshd and what it needs."""
-    wheels = tmp_path / "wheels"
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the wheels of meshd and its dependencies."""
+    wheels = tmp_path_factory.mktemp("wheels")
     build = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
     pip = [sys.executable, "-m", "pip", "-q", "--disable-pip-version-check"]
     done = subprocess.run(
@@ -31,7 +32,18 @@ def host(tmp_path: Path) -> Iterator[BootedHost]:
         capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    lan = BootedLan(1, ["python3-venv"])
+    return wheels
+
+
+def prepare(host: BootedHost) -> None:
+    host.write("/etc/systemd/system/docker.service.d/cgroups.conf", WRITABLE_CGROUPS)
+    host.add_disk("/var/lib/docker")
+
+
+@pytest.fixture
+def host(wheels: Path, request: pytest.FixtureRequest) -> Iterator[BootedHost]:
+    """A booted host with python3-venv, the packages in the fixture's parameter, and the wheels."""
+    lan = BootedLan(1, ["python3-venv", *getattr(request, "param", ())], prepare)
     try:
         (only,) = lan.hosts
         only.sh(f"mkdir {WHEELS}")
@@ -50,11 +62,58 @@ def documented() -> list[str]:
     return [re.sub(r" {2,}#.*", "", line.strip()) for line in block[0].splitlines()]
 
 
-def test_what_pip_installs_is_a_host_of_systemds_and_goes_again(host: BootedHost) -> None:
+def install_wheel(host: BootedHost) -> None:
     lines = documented()
     assert lines[-1] == "meshctl install"
     for line in lines:  # no registry is asked from there
         host.sh(f"cd {WHEELS}; export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; {line}")
+
+
+COMMANDS = {
+    "meshctl trace web api --port 8000 || true": "127.0.0.1",
+    "meshctl run blue -- ping -c 1 -w 20 api": "1 received",
+    "meshctl service create blue shop --port 80; meshctl export >all.toml; meshctl apply -f all.toml; cat all.toml": "shop",
+    "meshctl doctor || true": "host1",
+    "meshctl report all.tgz; tar -tf all.tgz": "status",
+    "meshctl map map.html; cat map.html": "<html",
+    "meshctl metrics": "meshd_dns_queries_total",
+    "meshctl completion bash": "_meshctl",
+    "meshctl client add blue phone --qr; meshctl client ls": "phone",
+    "meshctl cni install; echo {} | CNI_COMMAND=VERSION /opt/cni/bin/meshd": "supportedVersions",
+    "meshctl netavark install; /usr/local/lib/netavark/meshd info": "api_version",
+    "meshd --check": "ok",
+}
+"""Commands that start another program, read a data file or import a library late, and a part of their output."""
+SETTINGS = r"[docker]\nsync_networks = true\n[acceleration]\nenabled = true\n"
+
+
+@pytest.mark.parametrize("host", [("docker.io", "wireguard-go")], indirect=True, ids=["docker"])
+@pytest.mark.parametrize("source", ["wheel", "package"])
+def test_the_main_commands_work_however_meshd_was_installed(
+    host: BootedHost, source: str, packages: dict[str, Path], tmp_path: Path
+) -> None:
+    def shows(script: str, text: str) -> None:
+        wait_for(f"{script} to show {text}", lambda: text in host.sh(script, check=False), 2 * UNIT_S)
+
+    install_wheel(host) if source == "wheel" else install(host, packages[VERSION])
+    host.put(image(tmp_path), "/root/image.tar")
+    host.sh(f"meshctl init; printf '{SETTINGS}' >>/etc/meshd/meshd.toml; meshctl reload")
+    host.sh("meshctl network create blue; docker import /root/image.tar box")
+    shows("docker network ls", "blue")
+    for name in ("web", "api"):
+        host.sh(f"docker run -d --init --name {name} --network blue box busybox httpd -f -p 127.0.0.1:8000")
+        shows("meshctl endpoint ls", name)
+    shows(f"ls -l /proc/{main_pid(host)}/fd", "bpf-map")
+    for script, expected in COMMANDS.items():
+        said = host.sh(f"exec 2>&1; cd /root; {script}")
+        assert expected in said, script
+        assert not re.search("No module named|Traceback|could not be inspected", said), script
+    host.sh("meshctl uninstall --purge" if source == "wheel" else "apt-get purge -y meshd")
+    assert "meshd" not in host.sh("docker network ls")
+
+
+def test_what_pip_installs_is_a_host_of_systemds_and_goes_again(host: BootedHost) -> None:
+    install_wheel(host)
     host.run("meshctl", "init")
     wait_ready(host)
     wait_in_sync(host)

@@ -17,7 +17,7 @@ from meshctl.errors import Failed, NotFound, WrongUsage
 from meshctl.group import Group, exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
-from meshctl.setup import dockerdns
+from meshctl.setup import dockerdns, dockernetworks
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
@@ -213,7 +213,9 @@ def _remove(network: dict[str, Any], host: str | None) -> None:
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
             f"remove them, or disconnect each one: {disconnect}",
         )
-    _docker(host, "network", "rm", network["Id"])
+    done = _run(dockernetworks.with_driver(_argv(host, "network", "rm", network["Id"])))
+    if done.returncode:
+        raise _docker_error(done)
 
 
 def _docker_networks(host: str | None) -> list[dict[str, Any]]:

@@ -11,7 +11,7 @@ from meshctl.output import Invocation, forget_command
 from meshctl.params import MEMBER
 from meshctl.progress import progress
 from meshctl.report import note, warn
-from meshctl.setup import systemd
+from meshctl.setup import dockernetworks, systemd
 from meshctl.table import first_few, printable
 
 UNITS_SOCKET = "/run/meshd/api.sock"  # the socket of the daemon that systemd runs
@@ -94,6 +94,11 @@ def leave(invocation: Invocation, yes: bool) -> None:
         note("this host has already left the cluster")
         found = {"handed_on": [], "unconfirmed": []}
     warn(*found.get("warnings", ()))
+    if invocation.socket == UNITS_SOCKET and systemd.is_init_system() and (left := dockernetworks.names()):
+        warn(
+            f"Docker still has networks of meshd ({', '.join(left)}), on which no container can start; "
+            "unless this host will rejoin, remove their containers, then run: meshctl docker rm --all"
+        )
     invocation.emit(found, lambda: _leave_lines(found))
 
 

@@ -35,6 +35,11 @@ def has_left() -> bool:
     return is_init_system() and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _properties()
 
 
+def is_stopped() -> bool:
+    """Return whether the daemon neither runs nor is about to be restarted."""
+    return bool({"ActiveState=inactive", "ActiveState=failed"} & _properties())
+
+
 def _properties() -> set[str]:
     command = ["systemctl", "show", "--property=ActiveState,ExecMainStatus", UNIT]
     return {*subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()}
@@ -43,11 +48,7 @@ def _properties() -> set[str]:
 def wait_left() -> None:
     """Wait up to LEAVING_S for the daemon to exit after a leave. Returns at once if it is not running."""
     until = time.monotonic() + LEAVING_S
-    while (
-        is_init_system()
-        and time.monotonic() < until
-        and not {"ActiveState=inactive", "ActiveState=failed"} & _properties()
-    ):
+    while is_init_system() and time.monotonic() < until and not is_stopped():
         time.sleep(0.1)
 
 

@@ -14,7 +14,7 @@ from meshctl.errors import CommandError, Failed, Unreachable, reason
 from meshctl.lab.cluster import current_host as lab_host
 from meshctl.output import Invocation, forget_command
 from meshctl.report import warn
-from meshctl.setup import install, systemd
+from meshctl.setup import dockernetworks, install, systemd
 
 STATE = (
     "etc/meshd",
@@ -33,7 +33,8 @@ STATE = (
 @click.option(
     "--purge",
     is_flag=True,
-    help="Also remove the configuration, keys, state, the daemon's user and its kernel objects. "
+    help="Also remove the configuration, keys, state, the daemon's user, its kernel objects and its "
+    "Docker networks. "
     "This disconnects all endpoints on this host: they are listed first, and on a terminal you are asked.",
 )
 @cutoff.yes_option
@@ -56,6 +57,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     removed = _remove(root, (*install.PLACES.values(), install.ACCEPT_RA))
     if here and systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
+        _run_script(dockernetworks.command(*(["purge"] if purge else ["warn", "meshctl uninstall --purge"])))
     if purge:
         removed += _purge(root)
     elif here and (left := _count_attached()):
@@ -143,14 +145,17 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
     return removed
 
 
+def _run_script(command: list[str]) -> None:
+    """Run a script that the Debian package also uses, and pass on its warnings."""
+    for line in subprocess.run(command, capture_output=True, text=True, check=False).stderr.splitlines():
+        warn(line.removeprefix("meshd: warning: "))
+
+
 def _purge(root: Path) -> list[Path]:
     """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
         return _remove(root, STATE)
-    command = ["/bin/sh", str(install.units_directory() / "forget")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    for line in done.stderr.splitlines():
-        warn(line.removeprefix("meshd: warning: "))
+    _run_script(["/bin/sh", str(install.units_directory() / "forget")])
     removed = _remove(root, STATE)
     if userdel := shutil.which("userdel", path="/usr/sbin:/sbin"):
         for user in ("meshd", "meshd-kubernetes"):

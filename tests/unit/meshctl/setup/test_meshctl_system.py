@@ -226,8 +226,7 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
             "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target"
         ),
         "systemctl stop meshd-docker-names@*",
-        "systemctl daemon-reload",
-        "systemctl daemon-reload",
+        *["systemctl daemon-reload", f"/bin/sh {TEXTS}/release-docker warn meshctl uninstall --purge"] * 2,
     ]
 
 
@@ -246,6 +245,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         b"" if programs.called else (200, MEMBERS)
     )  # until it is stopped
     programs.answers = {
+        f"/bin/sh {TEXTS}/release-docker purge": (0, "", ""),
         f"/bin/sh {TEXTS}/forget": (1, "", "meshd: warning: br0 stays\nbr1 too\n"),
         "/usr/sbin/userdel meshd": (6, "", ""),
     }

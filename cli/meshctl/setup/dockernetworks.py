@@ -1,0 +1,21 @@
+"""Finds and removes Docker's networks once the daemon has stopped for good (systemd/release-docker)."""
+
+import subprocess
+
+from meshctl.setup import install, systemd
+
+
+def command(*arguments: str) -> list[str]:
+    """Return the script's command line."""
+    return ["/bin/sh", str(install.units_directory() / "release-docker"), *arguments]
+
+
+def names() -> list[str]:
+    """Return the names of Docker's networks of the driver meshd, or nothing if Docker is not running."""
+    return subprocess.run(command("list"), capture_output=True, text=True, check=False).stdout.split()
+
+
+def with_driver(removal: list[str]) -> list[str]:
+    """Wrap a docker command that removes a network, so that it also works after `meshctl leave`."""
+    is_down = systemd.is_init_system() and systemd.is_active(install.DOCKER_DOWN) and systemd.is_stopped()
+    return command("run", *removal) if is_down else removal
