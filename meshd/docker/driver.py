@@ -20,7 +20,7 @@ from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.docker.context import DockerContext
-from meshd.docker.dnsproxies import SANDBOX_PREFIX
+from meshd.docker.dnsproxies import SANDBOX_PREFIX, START_S
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.attach import attach
 from meshd.endpoints.context import EndpointContext
@@ -66,7 +66,7 @@ async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
     has yet to start the containers that have a restart policy.
     """
     reserved.expire(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
-    await ctx.requesters.hold()
+    await ctx.requesters.hold(patience_s=START_S)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
@@ -282,9 +282,9 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     """Return the device that dockerd must move into the container, and the container's routes."""
     cluster = ctx.cluster
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
-    await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
+    await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
     await amend.record_namespace(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
     await ctx.dns_proxies.prepare(ask.SandboxKey)
     await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
@@ -378,3 +378,5 @@ async def leave(ctx: DockerContext, ask: cnm.OfEndpoint) -> None:
     id_ = docker.endpoint_of(ctx.cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
         ctx.cluster.locks.left.add(id_)
+        # That job may also come first, and DeleteEndpoint then no longer knows the container.
+        await ctx.requesters.hold(ctx.cluster.attachments[id_].container)

@@ -36,7 +36,6 @@ log = structlog.get_logger("meshd.docker")
 
 RUNTIME = binding.OWNER
 FILE = "docker-installation.json"  # in state_dir; at boot, dockerd cannot be asked where its files are
-HOLD_S = 10.0  # how long dockerd waits for a helper that is just starting
 ANONYMOUS = ContainerRef(RUNTIME, automatic=True)
 
 
@@ -67,6 +66,8 @@ class Requesters:
             elif free and not found:
                 found = await self._locked(network, survey, free)
         if len(found) != 1:
+            if free:
+                log.info("cannot identify the container that asks for an address", among=[*found.values()])
             # On a host that never learns containers' names, assign the lowest address, like Docker's bridge.
             unnamed = (each for each in free if survey is None and each.container == ANONYMOUS)
             return Requester(ANONYMOUS, sorted(unnamed, key=lambda each: each.index))
@@ -84,16 +85,12 @@ class Requesters:
         )
         return Requester(container, formers.of(network, container, DOCKER_IFNAME))
 
-    async def hold(self, stopping: ContainerRef | None = None) -> None:
-        """Make stopped and new containers take turns when they start, if any has a former address."""
-        needed = any(
-            each.container.runtime == RUNTIME for each in self._endpoint_ctx.former_addresses.values()
-        )
-        if needed and self._installation is not None and not self._installation.is_at_least(29):
-            ids = (stopping.id,) if stopping else ()
-            question = Question(self._installation, binding.with_own_ipam(self._cluster), ids)
-            with trio.move_on_after(HOLD_S):
-                await self._ask("hold", msgspec.json.encode(question).decode())
+    async def hold(self, stopping: ContainerRef | None = None, patience_s: float = engine.ANSWER_S) -> None:
+        """Make stopped and new containers take turns when they start."""
+        networks = binding.with_own_ipam(self._cluster)
+        if networks and self._installation is not None and not self._installation.is_at_least(29):
+            question = Question(self._installation, networks, (stopping.id,) if stopping else ())
+            await self._ask("hold", question, patience_s)
 
     async def confirm(self, id_: EndpointId, network: str, endpoint: str) -> None:
         """Raise Conflict if a joining endpoint has another container's address. The other ids are Docker's.
@@ -103,9 +100,7 @@ class Requesters:
         assumed, found = self._cluster.attachments[id_].container, self._cluster.endpoints[id_]
         formers = self._endpoint_ctx.former_addresses.of(found.network, assumed or ANONYMOUS, DOCKER_IFNAME)
         if assumed and any(each.index == found.index for each in formers):
-            names = await self._ask(
-                "member", msgspec.json.encode(joining.Question("", network, endpoint)).decode()
-            )
+            names = await self._ask("member", joining.Question("", network, endpoint))
             if names and names[0][:255] != assumed.name:
                 what = f"meshd mistook {names[0]} for {assumed.name}, which was starting at the same moment"
                 raise Conflict(f"{what}, and did not connect it", "run the command again")
@@ -117,7 +112,7 @@ class Requesters:
         cluster, kept = self._cluster, _restartable(free)
         requested = binding.with_own_ipam(cluster, network)
         question = Question(self._installation, binding.with_own_ipam(cluster), (*kept,), requested)
-        if not (words := await self._ask("survey", msgspec.json.encode(question).decode())):
+        if not (words := await self._ask("survey", question)):
             return None
         survey = msgspec.json.decode(words[0], type=Survey)
         if removed := self._endpoint_ctx.former_addresses.removed(kept[id_] for id_ in survey.removed):
@@ -128,11 +123,8 @@ class Requesters:
         self, network: NetworkId, survey: Survey | None, free: Sequence[FormerAddress]
     ) -> dict[str, str]:
         """Return the containers that may be asking without a trace: those that dockerd has locked."""
-        names = (
-            survey.unseen
-            if survey
-            else {id_: each.container.name for id_, each in _restartable(free).items()}
-        )
+        remembered = {id_: each.container.name for id_, each in _restartable(free).items()}
+        names = survey.unseen if survey else remembered
         names = {id_: name for id_, name in names.items() if not self._is_on(_reference(id_, name), network)}
         found = await self._ask("locked", " ".join(names)) if names else []
         if found is None:  # dockerd is booting, so it may be any of them, and only a survey lists them all
@@ -149,16 +141,19 @@ class Requesters:
         question = joining.Question(
             self._installation.DockerRootDir if self._installation else "", network, endpoint
         )
-        words = await self._ask("joining", msgspec.json.encode(question).decode())
+        words = await self._ask("joining", question)
         return msgspec.json.decode(words[0], type=ContainerFacts) if words else None
 
-    async def _ask(self, verb: Verb, subject: str = "") -> list[str] | None:
+    async def _ask(
+        self, verb: Verb, asked: str | msgspec.Struct = "", patience_s: float = engine.ANSWER_S
+    ) -> list[str] | None:
         """Ask the helper unit, or Docker itself if the daemon may. Return None if there is no answer."""
         proxies, settings = self._proxies, self._cluster.settings.docker
+        subject = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
         self._wake()
         await proxies.until(lambda: proxies.link is not None or not proxies.expected, JOIN_S)
         try:
-            with trio.fail_after(engine.ANSWER_S):
+            with trio.fail_after(patience_s):
                 if proxies.link is not None:
                     return await proxies.link.ask(verb, subject)
                 if settings.names and verb in joining.VERBS:

@@ -8,13 +8,16 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable
 
+import structlog
 import trio
 
 from meshd.docker.datadir import ContainerFiles, Installation
 from meshd.docker.opens import OpenWatch
 
+log = structlog.get_logger("meshd.docker")
+
 POLL_S = 0.003
-TURN_S = 10.0  # the longest turn; the usual one ends within 0.1 s
+TURN_S = 30.0  # the longest turn; the usual one ends within 0.1 s
 STOPPING_S = 30.0  # how long dockerd may call a container running after it has deleted one of its endpoints
 REVIEW_S = 5.0  # how often to stop watching containers that run or were removed
 
@@ -116,6 +119,7 @@ class Turns:
                     pass
                 self._passed.discard(files.id)
             if limit.cancelled_caught:
+                log.warning("a container has not requested its address in time", container=files.name())
                 self.overdue.add(files.id)
             self._current = ""
 

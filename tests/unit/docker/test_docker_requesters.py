@@ -12,6 +12,7 @@ from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError
 from meshd.docker.requesters import Requesters
 from meshd.docker.starts import Starts
+from meshd.endpoints.detach import release_vanished
 from meshd.model import text_ip
 from meshd.state import compose
 from tests.unit.docker.datadirs import DataDir, id_of
@@ -25,7 +26,7 @@ class Docker:
         self.engine, self.data, self.host = engine, data, engine.cluster
         self.locked = []  # None if the API does not answer
         self.running, self.count = {}, 0
-        self.starts, self.member = Starts(""), []
+        self.starts, self.member, self.held = Starts(""), [], []
 
     async def ask(self, verb, subject=""):
         if verb == "installation":
@@ -34,6 +35,8 @@ class Docker:
             if self.locked is None:
                 raise HelperError("no answer in time")
             return [id_of(name) for name in self.locked if id_of(name) in subject]
+        if verb == "hold":
+            self.held.append(msgspec.json.decode(subject)["containers"])
         if verb == "member":
             return self.member
         return await self.starts.answer(verb, subject) if verb == "survey" else []
@@ -268,3 +271,27 @@ async def test_a_helper_that_hangs_does_not_keep_a_container_from_starting(tmp_p
     await one.stop("a")
     one.ask = lambda *_: trio.Event().wait()
     assert (await one.start("a"))[0] not in ("", before[0])
+
+
+async def test_a_container_is_held_although_meshd_releases_its_endpoint_before_docker_deletes_it(tmp_path):
+    one = await docker(tmp_path)
+    await one.start("a")
+    ids = {"NetworkID": NET, "EndpointID": one.running["a"][0][0]}
+    await one.engine.well("NetworkDriver.Leave", ids)
+    await release_vanished(one.host.features.endpoints.ctx, [*one.host.attachments])
+    await one.engine.well("NetworkDriver.DeleteEndpoint", ids)
+    assert [id_of("a")] in one.held
+
+
+async def test_a_booting_docker_waits_for_a_slow_helper(tmp_path, autojump_clock):
+    one = await docker(tmp_path)
+    await one.start("a")  # after a power cut, the container has an endpoint, and no former address yet
+    ask, one.held = one.ask, []
+
+    async def slowly(*request):
+        await trio.sleep(25)
+        return await ask(*request)
+
+    one.ask = slowly
+    await one.engine.well("Plugin.Activate", {})
+    assert one.held
