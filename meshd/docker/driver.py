@@ -20,7 +20,7 @@ from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.docker.context import DockerContext
-from meshd.docker.dnsproxies import SANDBOX_PREFIX, START_S
+from meshd.docker.dnsproxies import SANDBOX_PREFIX
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.attach import attach
 from meshd.endpoints.context import EndpointContext
@@ -66,7 +66,7 @@ async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
     has yet to start the containers that have a restart policy.
     """
     reserved.expire(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
-    await ctx.requesters.hold(patience_s=START_S)
+    await ctx.requesters.hold(booting=True)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 

@@ -17,7 +17,7 @@ import trio
 
 from meshd.docker import binding, engine, joining, starts
 from meshd.docker.datadir import Installation
-from meshd.docker.dnsproxies import JOIN_S, DnsProxies
+from meshd.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError, Verb
 from meshd.docker.starts import Question, Survey
@@ -85,12 +85,14 @@ class Requesters:
         )
         return Requester(container, formers.of(network, container, DOCKER_IFNAME))
 
-    async def hold(self, stopping: ContainerRef | None = None, patience_s: float = engine.ANSWER_S) -> None:
+    async def hold(self, stopping: ContainerRef | None = None, *, booting: bool = False) -> None:
         """Make stopped and new containers take turns when they start."""
         networks = binding.with_own_ipam(self._cluster)
         if networks and self._installation is not None and not self._installation.is_at_least(29):
-            question = Question(self._installation, networks, (stopping.id,) if stopping else ())
-            await self._ask("hold", question, patience_s)
+            question = Question(
+                self._installation, networks, (stopping.id,) if stopping else (), booting=booting
+            )
+            await self._ask("hold", question, START_S if booting else engine.ANSWER_S)
 
     async def confirm(self, id_: EndpointId, network: str, endpoint: str) -> None:
         """Raise Conflict if a joining endpoint has another container's address. The other ids are Docker's.

@@ -34,6 +34,7 @@ class Question(msgspec.Struct, frozen=True):
     networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
     containers: tuple[str, ...] = ()  # the ids of those whose former address is free, or that are stopping
     requested: frozenset[str] = frozenset()  # those of ``networks`` that the request may be for
+    booting: bool = False  # dockerd has just started, so its files may have been moved or restored
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ class Starts:
         if verb == "survey":
             return [msgspec.json.encode(await self._survey(asked, running, stopped)).decode()]
         async with self._lock:
-            if self._turns is None or self._turns.installation != installation:
+            if asked.booting or self._turns is None or self._turns.installation != installation:
                 self._turns_scope.cancel()
                 self._turns, turns = None, Turns(installation, self._lacks_address, self._unlocked)
                 self._turns_scope, self._turns = await self.nursery.start(turns.run), turns

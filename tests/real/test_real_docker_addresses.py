@@ -141,8 +141,10 @@ def test_a_compose_project_keeps_its_addresses_through_every_kind_of_update(engi
                 stranger.result()
             assert project.addresses() == before, commands
         engine.stop()
+        restore = 'cd "$0"/data; for d in containers overlay2; do cp -a $d new; rm -r $d; mv new $d; done'
+        assert engine.inside("sh", "-ec", restore, str(engine.dir)) == 0
         engine.start()
-        assert project.addresses() == before, "a restart of Docker"
+        assert project.addresses() == before, "Docker's files were restored from a backup"
         engine.host.kill()
         engine.crash()
         engine.begin(between=engine.host.start)
