@@ -36,7 +36,7 @@ nice -n -10 systemd-socket-activate --inetd --accept --listen /run/meshd/docker-
 [ -e /run/docker.json ] || echo 0 >/proc/sys/net/ipv4/ip_forward
 echo '{}' >/run/docker.json
 export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
-exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
+exec dockerd --config-file /run/docker.json --data-root /run/docker-data \
   --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$cgroup"
 """
 """A shell script that starts dockerd. Its arguments are the name of the host's cgroup and meshd's command.
