@@ -94,7 +94,7 @@ class ContainerFiles:
 
     def saved_ns(self) -> int:
         """Return when dockerd last saved the container's state, or 0 if the container was removed."""
-        return _changed_ns(f"{self.folder}/config.v2.json")
+        return self._written_ns("config.v2.json")
 
     def saved(self) -> Saved:
         """Return the container's state as of its last start or stop."""
@@ -134,9 +134,9 @@ class ContainerFiles:
         """Return whether the traces show a start that may be requesting addresses."""
         if not self.may_request_next():
             return False
-        hosts_ns = _changed_ns(f"{self.folder}/hosts")
+        hosts_ns = self._written_ns("hosts")
         if self._installation.is_at_least(28):
-            traced_ns = hosts_ns if hosts_ns > _changed_ns(f"{self.folder}/hostname") else 0
+            traced_ns = hosts_ns if hosts_ns > self._written_ns("hostname") else 0
         else:
             # `docker restart` keeps the file system mounted, and starts once it has saved the stopped state.
             traced_ns = (
@@ -144,8 +144,13 @@ class ContainerFiles:
             )
         return time.time_ns() - traced_ns < TRACE_S * 10**9
 
+    def _written_ns(self, name: str) -> int:
+        with contextlib.suppress(OSError):  # unlike ctime, mtime survives a restore or a move of the files
+            return os.stat(f"{self.folder}/{name}").st_mtime_ns
+        return 0
+
     def _has_hostname(self) -> bool:
-        return _changed_ns(f"{self.folder}/hostname") >= self.saved_ns() > 0
+        return self._written_ns("hostname") >= self.saved_ns() > 0
 
     def _mounted_ns(self) -> int:
         """Return about when the root file system was mounted, or 0 if it is not mounted."""

@@ -61,8 +61,8 @@ class Starts:
         self._networks = frozenset[str]()
         self._turns: Turns | None = None
         self._turns_scope, self._lock = trio.CancelScope(), trio.Lock()
-        # The networks on which a container's start has yet to request an address, by its id and ``saved_ns``.
-        self._unrequested: dict[tuple[str, int], set[str]] = {}
+        # The networks on which each start of a container has yet to request an address.
+        self._unrequested: dict[tuple[object, ...], set[str]] = {}
 
     async def answer(self, verb: str, subject: str) -> list[str]:
         """Return the words of the reply. Raises engine.UNANSWERED, trio.TooSlowError."""
@@ -110,8 +110,8 @@ class Starts:
 
     async def _lacking(self, files: ContainerFiles) -> set[str]:
         """Return the networks on which a container's current or next start has yet to request an address."""
-        if (start := (files.id, files.saved_ns())) not in self._unrequested:
-            given = files.networks()
+        given = files.networks()  # dockerd may add these without the file's coarse time changing
+        if (start := (files.id, files.saved_ns(), *given)) not in self._unrequested:
             ids = {*given.values()}
             if "" in ids:  # before its first start, a container has only the names or ids that the user gave
                 known = await self._get("/networks", list[_Network]) or ()

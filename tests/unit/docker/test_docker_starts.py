@@ -1,5 +1,6 @@
 """Which containers dockerd is starting, according to its files and its locks."""
 
+import os
 import shutil
 
 import msgspec
@@ -57,6 +58,18 @@ async def test_docker_28_asks_only_once_the_process_exists(tmp_path):
         assert not await starting(data)
     data.write(data.folder("web") / "hosts")
     assert await starting(data) == ["web"]
+
+
+async def test_files_that_were_restored_from_a_backup_show_no_start(tmp_path):
+    data = DataDir(tmp_path, "28.5.2")
+    data.create("web")
+    data.begin("web")
+    data.stop("web")
+    for file in (data.folder("web") / name for name in ("config.v2.json", "hostname", "hosts")):
+        written_ns = file.stat().st_mtime_ns
+        data.write(file, file.read_text())
+        os.utime(file, ns=(written_ns, written_ns))
+    assert not await starting(data)
 
 
 async def test_a_mount_that_was_left_behind_is_no_start(tmp_path, monkeypatch):
