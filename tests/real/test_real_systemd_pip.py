@@ -73,7 +73,7 @@ COMMANDS = {
     "meshctl trace web api --port 8000 || true": "127.0.0.1",
     "meshctl run blue -- ping -c 1 -w 20 api": "1 received",
     "meshctl service create blue shop --port 80; meshctl export >all.toml; meshctl apply -f all.toml; cat all.toml": "shop",
-    "meshctl doctor || true": "host1",
+    "meshctl doctor || true": "1 alive",
     "meshctl report all.tgz; tar -tf all.tgz": "status",
     "meshctl map map.html; cat map.html": "<html",
     "meshctl metrics": "meshd_dns_queries_total",
