@@ -87,23 +87,19 @@ class DnsHelper:
 
     async def _receive(self) -> bytes:
         """Return the daemon's next message, and stand in for the daemon while it hangs."""
-
-        async def watch() -> None:
-            await trio.sleep(SILENT_S)
-            await self._stand_by(lambda _: None)
-
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
+            nursery.start_soon(self._stand_by, lambda _: None, SILENT_S)
             await trio.lowlevel.wait_readable(self._channel)
             nursery.cancel_scope.cancel()
         return (await helperlink.receive(self._channel))[0]
 
-    async def _stand_by(self, finished: Callable[[str], None]) -> None:
+    async def _stand_by(self, finished: Callable[[str], None], after_s: float = 0) -> None:
         async def serve(key: str, interception: Interception) -> None:
             if key in snapshot.views:
                 await Standby(key, interception, snapshot, lambda n: self._sandboxes.knows(key, n)).run()
             finished(key)
 
+        await trio.sleep(after_s)
         snapshot = msgspec.json.decode(self._snapshot, type=Snapshot)
         async with trio.open_nursery() as nursery:
             for each in self._open.items():

@@ -376,12 +376,10 @@ class DnsProxies:
         container.intercepted = True
         self._notify()
         sockets = await link.sockets("listeners", container.key)
-        container.proxy = proxy = Proxy(
-            container, sockets[:2], self._connections, answered, container.watched()
-        )
-        container.error, container.starting = "", False
+        proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched())
+        container.proxy, container.error, container.starting = proxy, "", False
         container.serving.deadline, container.serving = trio.current_time() + DRAIN_S, trio.CancelScope()
-        self._nursery.start_soon(_serve, proxy, sockets, container.serving, container.session)
+        self._nursery.start_soon(_serve, container, proxy, sockets, container.serving)
         try:
             await trio.sleep(RECHECK_S)
             while True:
@@ -429,15 +427,13 @@ class DnsProxies:
         self.cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
 
 
-async def _serve(
-    proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope, session: trio.CancelScope
-) -> None:
+async def _serve(container: _Container, proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope) -> None:
     udp, tcp, table = sockets
     with udp, tcp, scope:
         try:
             await proxy.run()
         except* Exception as errors:  # a bug here must not stop the daemon
             log.error("a container's DNS proxy failed", exc_info=errors)
-            session.deadline = trio.current_time() + RECHECK_S
+            container.session.deadline = trio.current_time() + RECHECK_S
         finally:
             await ownedtable.delete(partial(os.close, table.detach()))

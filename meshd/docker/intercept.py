@@ -91,9 +91,8 @@ class Interception:
         """Open a "udp" or "tcp" socket whose queries reach Docker, or a "probe" socket. Raises OSError."""
         with _in_namespace(self._key):
             sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM)
-        sock.setsockopt(
-            socket.SOL_SOCKET, socket.SO_PRIORITY, 0 if kind == "probe" else DOCKER_QUERY_PRIORITY
-        )
+        if kind != "probe":
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, DOCKER_QUERY_PRIORITY)
         return sock
 
     def close(self) -> None:
