@@ -313,6 +313,7 @@ class DnsProxies:
             container.intercepted, container.failures = False, 0
             container.session.cancel()
         self._review()
+        self._notify()
 
     def _on_news(self, news: Described | EngineState) -> None:
         if isinstance(news, Described):
