@@ -301,7 +301,7 @@ async def test_a_booting_docker_proceeds_as_soon_as_the_helper_is_connected(tmp_
     one = await docker(tmp_path)
     proxies = one.host.features.docker.container_names.proxies
     proxies.link, proxies.expected, one.held = None, True, []
-    one.run = lambda _: trio.sleep_forever()  # the helper has no news while Docker boots
+    one.run = lambda _: trio.Event().wait()  # the helper has no news while Docker boots
     nursery.start_soon(one.engine.well, "Plugin.Activate", {})
     await trio.testing.wait_all_tasks_blocked()
     nursery.start_soon(proxies.serve, one)
