@@ -32,7 +32,7 @@ _TIMEOUTS_S = {f"tcp_timeout_{state}": seconds for state, seconds in TCP_TIMEOUT
 }  # fmt: skip
 _POLICY_TCP_S = {
     **dict.fromkeys(("established", "max_retrans", "unacknowledged"), tracking.IDLE_S),
-    **dict.fromkeys(("fin_wait", "close_wait"), tracker.HALF_CLOSED_S),
+    **dict.fromkeys(("fin_wait", "close_wait"), tracking.HALF_CLOSED_S),
 }
 # For each of these, the kernel uses the higher of the device's value and that of "all".
 _PER_DEVICE = ("rp_filter", "arp_ignore", "arp_announce")

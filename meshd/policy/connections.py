@@ -22,6 +22,7 @@ from meshd.plan import elements, names
 from meshd.plan.claims import CONNECTION_LOG_GROUP
 from meshd.plan.elements import PREFIX, Element, Elements, Usage, Value
 from meshd.policy.chains import SETS
+from meshd.policy.reusedports import is_lingering
 from meshd.policy.tables import port_of
 from meshd.policy.tracking import LASTING
 from meshd.policy.words import FAMILY, IN
@@ -162,8 +163,8 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
 
     devices = bridge_ports()
     for period in periods:
-        for entry, _ in entries({name: period.dump.get(name, ()) for name in LASTING}):
-            if elements.fits(SETS[entry.set], entry.key, b""):
+        for entry, usage in entries({name: period.dump.get(name, ()) for name in LASTING}):
+            if elements.fits(SETS[entry.set], entry.key, b"") and not is_lingering(entry, usage):
                 add(entry)
         for logged in nflog.parse(period.log):
             if (change := _change(logged, devices)) is None:

@@ -10,7 +10,7 @@ from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, Netwo
 from meshd.plan import names
 from meshd.plan.elements import Element, Elements, key_fields
 from meshd.plan.rulesets import Ruleset
-from meshd.policy import groups, hostreplies, masqueraded
+from meshd.policy import groups, hostreplies, masqueraded, reusedports
 from meshd.policy.chains import CHAINS, IN, OUT, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
@@ -50,6 +50,7 @@ class PolicyTables(Ruleset):
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
+        self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
@@ -149,7 +150,6 @@ class PolicyTables(Ruleset):
         for port, network in found.items():
             self.lost.setdefault(network, set()).add(port)
         for network in {*found.values()}:
-            self.extension = hostreplies.extension
             held = self.wanted() | {**inherited}  # elements that an earlier call kept are no longer inherited
             self.put(("lost", network), {each: held[each] for each in held if self._belongs(each, network)})
 
@@ -318,7 +318,6 @@ class PolicyTables(Ruleset):
         if OUT in isolated and is_pod:
             wanted.append(self.key("proxied", name))
         if IN in isolated and not is_pod:
-            self.extension = hostreplies.extension
             wanted.append(hostreplies.element(self, name))
         if IN in enforced:
             wanted.append(self.key("barred_in", name))

@@ -13,8 +13,9 @@ from meshd.policy import connections
 from meshd.policy.chains import SETS
 from meshd.policy.connections import Connections
 from meshd.policy.portroles import ROLE_SETS
+from meshd.policy.reusedports import is_lingering
 from meshd.policy.tables import PolicyTables, port_of
-from meshd.policy.tracking import HALF_CLOSED, IDLE_S, LASTING, LASTING_MAX
+from meshd.policy.tracking import HALF_CLOSED, HALF_CLOSED_S, IDLE_S, LASTING, LASTING_MAX
 from meshd.policy.words import OUT
 from meshd.runtime import wakeups
 from meshd.runtime.reconcile import Reconciler
@@ -25,7 +26,6 @@ LISTEN_S = 5.0
 DUMP_S = 60.0
 DUMP_SHARE = 0.02  # dumps take at most this share of the time, however large the sets are
 PRUNE_S = 600.0  # how often the entries of deleted bridge ports are deleted
-HALF_CLOSED_S = 6 * 3600  # how long a half-closed TCP connection may be idle
 CROWDED = LASTING_MAX // 2  # a set with more entries is cut back, at the expense of its largest users
 _ENTRY_BYTES = 50  # the least that an entry takes in a dump
 
@@ -118,7 +118,7 @@ def unwanted(
             yield entry
         elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _half_closed_elements(entry, entries)):
             yield from (entry, *halves)
-        elif entry.set in LASTING:
+        elif entry.set in LASTING and not is_lingering(entry, usage):
             by_set[entry.set][port_of(entry)].append(entry)
     for by_port in by_set.values():
         share = _fair_limit([*map(len, by_port.values())], most)

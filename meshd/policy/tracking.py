@@ -11,7 +11,7 @@ segment moves it to ``open``. So a flood of SYNs leaves nothing behind.
 
 ``end``: ``half`` remembers the first FIN, and the other end's FIN moves the connection to ``closed``. A reset
 moves it back to ``brief``. The rules cannot check sequence numbers, so if the endpoint ignores that reset,
-the opener's next segment restores the entry.
+the opener's next segment restores the entry. reusedports.py takes over if the same ports connect again.
 
 ``udp``, ``sctp``, ``portless``: the first packet that is allowed opens a flow. Denied packets keep an
 existing flow alive too, or a server that goes on sending would become its opener.
@@ -53,6 +53,7 @@ from meshd.policy.words import (
 IDLE_S = 30 * 24 * 3600  # how long a TCP connection is remembered without a packet
 FLOW_S = 180  # the same for other protocols
 BRIEF_S = 10  # the same for a handshake, a closed connection, and a flow beyond LASTING_RATE
+HALF_CLOSED_S = 6 * 3600  # how long a half-closed TCP connection may be idle
 LASTING_MAX = 1 << 19  # the size of each set of open connections or flows
 BRIEF_MAX = 1 << 20
 
@@ -329,7 +330,7 @@ _LAYOUT = {4: (72, 96, 32, 160), 6: (48, 64, 128, 320)}
 _ICMP_BITS = 64
 
 
-def _log(sign: str, name: str, way: str) -> str:
+def log_statement(sign: str, name: str, way: str) -> str:
     """Return the statement that reports a change of the set ``name`` to connections.py."""
     return f'log prefix "{sign} {name} {way}" group {CONNECTION_LOG_GROUP} snaplen 64'
 
@@ -359,8 +360,8 @@ def _direction(way: str, version: int) -> str:
         "lasting_total": _rate(LASTING_RATE, 2 if way == IN else 1),
         "open_rate": _rate(OPEN_RATE),
         "open_total": _rate(OPEN_RATE, 2 if way == IN else 1),
-        "log_open": _log("+", f"open_{way}{version}", way),
-        "log_end_way": _log("-", f"open_{way}{version}", way),
+        "log_open": log_statement("+", f"open_{way}{version}", way),
+        "log_end_way": log_statement("-", f"open_{way}{version}", way),
     }
     ends = f"{said['device']} . {said['raw_peer']}"
     text = learned_set(f"passed_{way}{version}", f"typeof {ends} . @th,0,32", BRIEF_S, 2 * BRIEF_MAX)
@@ -368,7 +369,9 @@ def _direction(way: str, version: int) -> str:
     text += learned_set(f"fragments_{way}{version}", f"typeof {said['datagram']}", 2, BRIEF_MAX)
     text += render(_PACKET + (_OWN_CALL if way == OUT else ""), said)
     for opened in (way, back):
-        text += render(_END, words(way, version, opened), log_end=_log("-", f"open_{opened}{version}", way))
+        text += render(
+            _END, words(way, version, opened), log_end=log_statement("-", f"open_{opened}{version}", way)
+        )
     for kind, lasting, key, brief_key in (
         ("udp", "flows", "flow", "any_flow"),
         ("sctp", "others", "any_flow", "any_flow"),
@@ -376,7 +379,7 @@ def _direction(way: str, version: int) -> str:
     ):
         before, after = (render(each, said) if kind == "udp" else "" for each in (_DNS, _OWN_DATAGRAMS))
         keys = {"key": said[key], "brief_key": said[brief_key], "before": before, "after": after}
-        log = _log("+", f"{lasting}_{way}{version}", way)
+        log = log_statement("+", f"{lasting}_{way}{version}", way)
         text += render(_DATAGRAMS, said | keys, kind=kind, lasting=lasting, log=log)
     return text
 

@@ -1,12 +1,14 @@
 """How the policy's table follows connections: their start and end, strays, floods and refusals."""
 
 import contextlib
+import itertools
 import socket
 import struct
 
 import pytest
 
 from meshd.policy import tracking
+from meshd.policy.reusedports import LINGER_S
 from meshd.policy.tables import port_of
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, OUTSIDE, OWNER, family, flow, text, waiting
@@ -49,6 +51,74 @@ def test_a_connection_may_stay_half_closed_and_leaves_no_entry_when_it_ends(site
     reset.close()
     assert tracked(site, "open", "half") == []
     assert site.denied() == {}
+
+
+def lifetimes(site, version):
+    """Return the seconds that remain to the entries of TCP connections, at both ends."""
+    sets = (site.host.call(site.in_kernel.counters, f"open_{way}{version}") for way in ("in", "out"))
+    return [usage.expires_s for each in sets for usage in each.values()]
+
+
+def end(call, closer, how):
+    first, second = (call.client, call.accepted) if closer == "client" else (call.accepted, call.client)
+    if how == "reset":
+        first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    first.close()
+    assert waiting(second, LIMIT_S)
+    second.close()
+
+
+def reuse(site, each, times=3, closer="server", how="close"):
+    """Open and end connections from one source port. Return one more, which is still open."""
+    for left in range(times, -1, -1):
+        call = site.call(each, source_port=6000)
+        assert call.completes(True)
+        if left:
+            end(call, closer, how)
+    return call
+
+
+@pytest.mark.guest
+@VERSIONS
+def test_connections_from_a_reused_port_are_all_remembered(site, version):
+    site.isolate("c3")
+    site.allow("c2", "c3")
+    site.spaces[2].run("sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=0")
+    for ending in itertools.product(("client", "server"), ("close", "reset")):
+        call = reuse(site, flow(2, 3, version=version), 150, *ending)
+        assert site.host.call(site.in_kernel.counters, "totals") == {}, ending
+        assert [left > tracking.HALF_CLOSED_S for left in lifetimes(site, version)] == [True, True], ending
+        end(call, *ending)
+        assert all(left <= LINGER_S for left in lifetimes(site, version)), ending
+
+
+def test_a_connection_from_a_reused_port_may_stay_half_closed_and_ends_with_its_rule(site):
+    site.isolate("c4")
+    call = reuse(site, flow(2, 3))
+    call.client.shutdown(socket.SHUT_WR)
+    assert [left > tracking.HALF_CLOSED_S / 2 for left in lifetimes(site, 4)] == [True, True]
+    site.isolate("c3")
+    site.write()
+    call.accepted.send(b"more")
+    with promise(DENIED):
+        assert not waiting(call.client)
+
+
+def test_reused_ports_do_not_admit_a_call_in_the_other_direction(site):
+    site.isolate("c3")
+    reuse(site, flow(3, 2), how="reset").close()
+    assert not site.call(flow(2, 3, "tcp", 6000), source_port=80).completes(False)
+
+
+def test_a_flush_restores_only_the_open_connections_of_reused_ports(site):
+    site.isolate("c3")
+    for number in (80, 81):
+        end(reuse(site, flow(3, 2, "tcp", number)), "server", "close")
+    site.host.call(site.copy.refresh)
+    call = reuse(site, flow(3, 2), 0)
+    site.flush()
+    assert len(tracked(site, "open")) == 2
+    assert call.carries(True) == (True, True)
 
 
 @pytest.mark.long
@@ -171,7 +241,8 @@ def test_a_connection_of_unknown_origin_is_reset_unless_it_is_allowed_either_way
 @pytest.mark.long
 def test_a_connection_that_is_newer_than_a_saved_ruleset_survives_its_reload(site):
     site.isolate("c3")
-    site.write()
+    for version in (4, 6):  # so that nft must list and load the sets of reused ports too
+        reuse(site, flow(3, 4, version=version))
     saved = site.host.run("nft", "list", "ruleset").stdout
     call = site.call(flow(3, 2), source_port=700)
     assert call.completes(True)

@@ -31,7 +31,9 @@ def test_the_largest_opener_loses_its_half_closed_and_then_its_idlest_connection
 
 def test_an_endpoint_with_many_vanished_callers_costs_another_endpoint_nothing():
     pool = connections("open_in4", 3, 9, 4)
-    vanished = {each: Usage(0, 0) for peer in range(10, 30) for each in connections("open_in4", 2, peer, 1)}
+    vanished = {
+        each: Usage(0, 3600) for peer in range(10, 30) for each in connections("open_in4", 2, peer, 1)
+    }
     gone = {*unwanted(pool | vanished, [port(2), port(3)], most=10)}
     assert len(gone) == 14
     assert gone <= vanished.keys()
@@ -42,3 +44,8 @@ def test_a_half_closed_connection_goes_after_a_long_silence():
     entries = {old: Usage(0, 1), recent: Usage(0, IDLE_S), idle: Usage(0, 1)}
     entries |= {each._replace(set="half_in4"): Usage(0, 1) for each in (old, recent)}
     assert {*unwanted(entries, [port(3)])} == {old, old._replace(set="half_in4")}
+
+
+def test_ended_connections_of_reused_ports_do_not_crowd_a_set():
+    ended = dict.fromkeys(connections("open_in4", 2, 9, 20), Usage(0, 5))
+    assert [*unwanted(ended | connections("open_in4", 3, 9, 10), [port(2), port(3)], most=10)] == []
