@@ -280,7 +280,8 @@ def parse(text: str, source: str) -> Settings:
 
 
 FORMS = {
-    r"^Expected `(int|float|bool).*got `str`": "write it without quotes",
+    r"^Expected `bool": "write it without quotes, as true or false",
+    r"^Expected `(int|float).*got `str`": "write it without quotes",
     r"^Expected `str.*got `(int|float|bool)`": "write it in quotes",
     r"^Expected `array`, got `str`": "write it in brackets",
 }
@@ -327,7 +328,9 @@ def _check_values(settings: Settings) -> None:
         ("gossip.keyring", settings.gossip.keyring),
     ):
         if not path.startswith("/") or "\0" in path:
-            raise ConfigError(f"{key}: {path!r} is not an absolute path")
+            raise ConfigError(
+                f"{key}: {path!r} is not an absolute path", "leave out unix://" * path.startswith("unix://")
+            )
     for key, path in (
         ("host.run_dir", f"{settings.host.run_dir}/api.sock"),
         ("host.docker_plugin_socket", plugin),
@@ -347,6 +350,9 @@ def _check_values(settings: Settings) -> None:
             raise ConfigError(f"{key}: {port} is also used by {other}; the two UDP ports must differ")
     for resolver in settings.dns.upstream:
         _address(resolver, "dns.upstream")
+    if bare := re.fullmatch(r":?([0-9]+)", settings.metrics.listen):
+        hint = f"write 127.0.0.1:{bare[1]}, or 0.0.0.0:{bare[1]} for all of this host's IPv4 addresses"
+        raise ConfigError(f"metrics.listen: {bare[0]!r} has no address", hint)
     if settings.metrics.listen:
         try:
             listen = parse_seed(settings.metrics.listen, METRICS_PORT)

@@ -28,6 +28,10 @@ def parse(text: str, port: int) -> Seed:
 
     Raises ValueError with a message such as "is not HOST:PORT". The caller puts ``text`` in front of it.
     """
+    if "://" in text:
+        raise ValueError(f"is a URL, not HOST:PORT: write {text.partition('://')[2].partition('/')[0]}")
+    if "," in text:
+        raise ValueError("is a list: give each HOST:PORT separately")
     # Without brackets, the last group of an IPv6 address would be mistaken for the port.
     if text.count(":") > 1 and not text.startswith("["):
         raise ValueError("has no brackets around its address, e.g. [2001:db8::2]:7947")

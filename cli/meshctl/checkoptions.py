@@ -40,9 +40,11 @@ def pop_check(given: dict[str, Any], current: Callable[[], str] = str) -> str | 
         if " " in value:
             raise click.UsageError(f"--check-{name}: {value!r} must not contain a space")
     old_target, *kept = current().split(" ")
-    target, *words = (old_target if check is None else check).split(" ")
+    target, *words = (old_target if check is None else check).split() or [""]
     if not target:
         raise click.UsageError("the --check-* options need a check, such as --check http:/ready")
     words += (f"{name}={value}" for name, value in flags.items())
-    dropped = {word.partition("=")[0] for word in words} | ({"host"} if target.startswith("tcp") else set())
+    dropped = {word.partition("=")[0] for word in words} | (
+        {"host"} if target.lower().startswith("tcp") else set()
+    )
     return " ".join((target, *(word for word in kept if word.partition("=")[0] not in dropped), *words))

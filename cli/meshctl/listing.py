@@ -15,6 +15,7 @@ from meshctl import terminal
 from meshctl.errors import WrongUsage
 from meshctl.group import combine_options, repeatable
 from meshctl.output import Invocation
+from meshctl.params import SWITCHES
 from meshctl.table import Safe, printable, table
 
 Record = dict[str, Any]
@@ -89,6 +90,10 @@ class Listing:
         ) -> None:
             if template == "json":
                 invocation.output, template = "json", None
+            elif template == "table":  # as in Docker
+                template = None
+            elif template in ("yaml", "wide", "csv", "JSON"):
+                raise WrongUsage(f"--format: {template} is not a template", "use -o json or -o wide")
             if quiet + (template is not None) + (invocation.output == "json") > 1:
                 raise WrongUsage("--quiet, --format and -o json are mutually exclusive")
             if quiet:
@@ -159,12 +164,16 @@ class Listing:
         labels: list[str] = []
         for text in wanted:
             name, equals, value = text.partition("=")
+            if re.match(r"(?i)(labels?=)?[^=]*(!=|\s(not)?in\s*\()|labels?=!", text):
+                raise WrongUsage(
+                    f"--filter: {text!r} is not supported", "write COLUMN=VALUE or label=KEY=VALUE"
+                )
             if not equals:
                 raise WrongUsage(f"--filter: {text!r} is not COLUMN=VALUE", "e.g. --filter name=web")
             if name.lower() in ("label", "labels") and LABELS in self.columns:
                 labels.append(value)
             else:
-                values.setdefault(self.column(name, "--filter"), []).append(value)
+                values.setdefault(self.column(name, "--filter"), []).append(value.removeprefix("="))
 
         def holds(record: Record) -> bool:
             return all(_has_label(record, label) for label in labels) and all(
@@ -210,12 +219,17 @@ class Listing:
 def _has_label(record: Record, wanted: str) -> bool:
     key, equals, value = wanted.partition("=")
     labels = record.get("labels", {})
-    return key in labels and (not equals or labels[key] == value)
+    if key in labels and (not equals or labels[key] in (value, value.removeprefix("="))):
+        return True
+    terms = wanted.split(",")  # a selector, such as app=web,tier=front
+    return len(terms) > 1 and all(_has_label(record, term.strip()) for term in terms)
 
 
 def _matches(column: Column, cell: object, value: str) -> bool:
     parts = [printable(part) for part in cell] if isinstance(cell, (list, tuple)) else [printable(cell)]
-    if value in parts:
+    if isinstance(cell, bool):
+        return SWITCHES.get(value.lower()) is cell
+    if value in parts or (column.head in ("STATE", "DRIVER") and value.lower() in parts):
         return True
     try:
         return column.head in IN_PART and any(re.search(value, part) for part in parts)

@@ -19,10 +19,11 @@ MAC_ADDRESS = re.compile(r"[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}")
 PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
-LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
+LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(ms|[smhd])")
 # Shell completion cannot quote names, so it offers only those that match this pattern.
 NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")
-UNITS_S = {"s": 1, "m": 60, "h": 3600}
+UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+SWITCHES = dict.fromkeys(("yes", "true", "on", "1"), True) | dict.fromkeys(("no", "false", "off", "0"), False)
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
 
@@ -160,11 +161,11 @@ def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
 
 
 def _duration(value: str) -> float:
-    """Parse a duration such as 60s, 5m or 1h into seconds. A bare number means seconds."""
-    found = LENGTH_OF_TIME.fullmatch(value)
-    if not found:
+    """Parse a duration such as 60s, 5m or 1h30m into seconds. A bare number means seconds."""
+    text = f"{value}s" if value.replace(".", "").isdigit() else value
+    if not text or LENGTH_OF_TIME.sub("", text):
         raise ValueError(f"{value!r} is not a duration, e.g. 60s, 5m or 1h")
-    return float(found[1]) * UNITS_S[found[2] or "s"]
+    return sum(float(number) * UNITS_S[unit] for number, unit in LENGTH_OF_TIME.findall(text))
 
 
 def _listener(value: str) -> tuple[str, int]:

@@ -18,6 +18,7 @@ from meshd.cni.labels import ARG_PREFIX, labels_of
 from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.errors import MeshdError
 from meshd.http.body import convert, depth
+from meshd.state.networks import switches
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 """The supported CNI versions. A configuration without cniVersion is treated as 0.1.0."""
@@ -200,7 +201,7 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
     if raw.get("ipam"):
         what = f"ipam: {quoted(raw['ipam'])}: the meshd network allocates the addresses"
         raise CniRefusal(Code.UNSUPPORTED, what, "remove the ipam key")
-    if raw.get("ipMasq") is False:
+    if switches.parse(str(raw.get("ipMasq"))) is False:
         what = "ipMasq: false: masquerading is set when the network is created"
         raise CniRefusal(Code.UNSUPPORTED, what, "remove the key, or use a network created with --internal")
 
@@ -242,8 +243,9 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
         key, equals, value = pair.partition("=")
         if not equals or not key:
             raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {quoted(pair)} is not of the form KEY=VALUE")
-        found[key.strip()] = value.strip()
-    lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
+        key = key.strip()
+        found[key.upper() if key.upper() in ("IP", "MAC") else key] = value.strip()
+    lenient = switches.parse(found.get("IgnoreUnknown", ""))
     for key in found:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
             known = "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_..."

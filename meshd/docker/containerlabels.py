@@ -100,5 +100,5 @@ def _services_by_endpoint(
             "connect the container to that network, unless the label is wrong",
         )
     first, *others = sorted(ids, key=lambda id_: (networks[id_].internal, networks[id_].name))
-    unpublished = declaration._replace(settings=declaration.settings._replace(published=()))
+    unpublished = declaration._replace(settings=declaration.settings._replace(published=(), lan_addresses=()))
     return {first: declaration} | dict.fromkeys(others, unpublished)

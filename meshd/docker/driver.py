@@ -173,7 +173,9 @@ def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
     labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
     others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
     texts = convert(others | labelled, cnm.Strings, "--driver-opt")
-    aliases, allow = ([*filter(None, texts.get(key, "").split(","))] for key in ("alias", "allow"))
+    aliases, allow = (
+        [*filter(None, map(str.strip, texts.get(key, "").split(",")))] for key in ("alias", "allow")
+    )
     return {
         "name": texts.get("name", ask.EndpointID[:SHORT_ID]),
         "aliases": aliases,

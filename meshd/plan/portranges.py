@@ -12,6 +12,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_interface
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
+from meshd.plan import portadvice
 from meshd.plan.names import NAME_SERVERS
 from meshd.plan.publish import Publication
 
@@ -136,7 +137,8 @@ def parse(option: str, text: str) -> PortRange:
     """Parse a value of the option "port" or "publish". Raises BadRequest."""
     match = _SYNTAX.fullmatch(text)
     if match is None or (match[1] and option != "publish"):
-        raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", f"write it as {FORMS[option]}")
+        hint = portadvice.advice(text) or f"write it as {FORMS[option]}"
+        raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", hint)
     what, protocol = f"{option}: {text[:80]!r}", (match[6] or "tcp").lower()
     if protocol not in PROTOCOLS:
         raise BadRequest(f"{what}: the protocol must be tcp or udp")

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from meshd.errors import BadRequest
+from meshd.plan import portadvice
 from meshd.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 from meshd.policy.peers import Peer, Role
 from meshd.state import labels
@@ -34,6 +35,7 @@ FORMS = (
 
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
 _NUMERIC = re.compile(r"[0-9]+(\.[0-9]*)+")  # a mistyped address must not pass as a name
+_ADDRESS_RANGE = re.compile(r"([0-9]{1,3}\.){3}([0-9]{1,3}-[0-9.]+|[xX])")
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?")
 _PROTOCOL = re.compile(r"([0-9]{1,5})/ip")
 _DNS_LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -75,6 +77,8 @@ def parse_end(text: str) -> Selector:
     """Parse one end of a rule or a test, as an operator writes it. Raises BadRequest."""
     if text.lower() == SERVICE_INTERNET:
         return Selector(Form.NAME_OR_SERVICE, INTERNET_WORD)
+    if _ADDRESS_RANGE.fullmatch(text):  # it would pass as a name
+        raise BadRequest(f"{text[:80]!r} is not a selector", "write addresses as a CIDR, such as 10.0.0.0/24")
     return INTERNET if text.lower() == INTERNET_WORD else parse_selector(text)
 
 
@@ -83,7 +87,7 @@ def parse_selector(text: str) -> Selector:
     if len(text) > SELECTOR_MAX_CHARS:
         raise BadRequest(f"a selector has {len(text)} characters; the limit is {SELECTOR_MAX_CHARS}")
     if "=" in text:
-        return Selector(Form.LABELS, ",".join(labels.parse(part.strip() for part in text.split(","))))
+        return Selector(Form.LABELS, ",".join(labels.parse_selector([text])))
     lower = text.lower()
     if lower in KEYWORDS:
         return KEYWORDS[lower]
@@ -93,10 +97,21 @@ def parse_selector(text: str) -> Selector:
         return with_exceptions(INTERNET, lower.split("-")[1:])
     name = lower.removeprefix(NAME_PREFIX)
     if name == lower and (":" in text or "/" in text or _NUMERIC.fullmatch(text)):
-        return Selector(Form.PREFIX, _parse_prefix(text))
+        return Selector(Form.PREFIX, _parse_prefix(text, _advice(text)))
     if not _NAME.fullmatch(name):
-        raise BadRequest(f"{text[:80]!r} is not a selector", FORMS)
+        raise BadRequest(f"{text[:80]!r} is not a selector", _advice(text))
     return Selector(Form.NAME_OR_SERVICE if name == lower else Form.NAME, name)
+
+
+def _advice(text: str) -> str:
+    """Say how to write a selector, in case it is refused."""
+    if found := re.fullmatch(r"(?:service|svc|container|pod|cidr|ip)[:/](\S+)", text):
+        return f"write {found[1]}"
+    if found := re.fullmatch(r"(?:https?://|dns:|fqdn:|(?=\*\.))([\w*.-]+[a-z])/?", text):
+        return f"for a DNS name, write {DOMAIN_PREFIX}{found[1]}"
+    if re.fullmatch(r"[\w.-]+:[0-9]+", text):
+        return f"give the port separately; {FORMS}"
+    return labels.selector_advice(text) or FORMS
 
 
 def is_name(text: str) -> bool:
@@ -151,7 +166,7 @@ def exceptions_of(selector: Selector) -> tuple[_Prefix, ...]:
     return tuple(map(ipaddress.ip_network, texts))
 
 
-def _parse_prefix(text: str, forms: str = FORMS) -> str:
+def _parse_prefix(text: str, forms: str) -> str:
     try:
         given = ipaddress.ip_interface(text)
     except ValueError:
@@ -313,7 +328,13 @@ def parse_port(text: str) -> Ports:
         if 1 <= first <= last <= 65535:
             return Ports(found[3] or TCP, first, last)
     hint = "write it as 5432, 53/udp, 3868/sctp, 8000-8100 or icmp, with numbers from 1 to 65535"
-    raise BadRequest(f"{text[:80]!r} is not a port or a range of ports", hint)
+    if text.lower() in (TCP, UDP, SCTP):
+        hint = f"for all of its ports, write 1-65535/{text.lower()}"
+    elif text.lower() in ("*", "all", "any"):
+        hint = "for all traffic, give no port"
+    raise BadRequest(
+        f"{text[:80]!r} is not a port or a range of ports", portadvice.advice(text, mapping=False) or hint
+    )
 
 
 def parse_ports(texts: Iterable[str]) -> tuple[Ports, ...]:

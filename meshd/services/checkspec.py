@@ -17,10 +17,11 @@ LABEL_KEYS = ("check", *(f"check-{name}" for name in SETTINGS))
 """The check's keys in a container's label. They are also the names of its `meshctl service` flags."""
 DURATION_MIN_MS, DURATION_MAX_MS = 100, 3_600_000
 COUNT_MAX = 100
+FORMS = "use tcp, tcp:PORT, http:/PATH, http:PORT:/PATH or the same with https, such as http:/ready"
 
 _FORM = re.compile(r"(tcp|https?)(?::([0-9]{1,5}))?(?::(/[!-~]*))?")
 _HOST = re.compile(r"[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*(:[0-9]{1,5})?")
-_DURATION = re.compile(r"([0-9]{1,7}(?:\.[0-9]{1,3})?)(ms|s|m|h|)")
+_DURATION = re.compile(r"([0-9]{1,7}(?:\.[0-9]{1,3})?)(ms|s|m|h|\Z)")
 _UNIT_MS = {"ms": 1, "s": 1000, "": 1000, "m": 60_000, "h": 3_600_000}
 
 
@@ -61,25 +62,23 @@ _DEFAULTS = _values(Check(0, ""))
 
 
 def parse(text: str) -> Check:
-    """Parse a health check. Raises BadRequest."""
+    """Parse a health check as a record stores it; checkinput.py reads a user's. Raises BadRequest."""
     target, *words = text.split(" ")
     found = _FORM.fullmatch(target) if len(text) < CHECK_MAX_CHARS else None
-    if found is None or (found[1] == "tcp" and found[3]) or (found[2] and not 1 <= int(found[2]) <= 65535):
-        raise _invalid(
-            text, "use tcp, tcp:PORT, http:/PATH, http:PORT:/PATH or the same with https, such as http:/ready"
-        )
+    if found is None or not is_target(target):
+        raise invalid(text, FORMS)
     given: dict[str, str] = {}
     for word in filter(None, words):
         name, equals, value = word.partition("=")
         if name not in SETTINGS or not equals or name in given:
             names = ", ".join(SETTINGS)
-            raise _invalid(text, f"{word[:40]!r} is unknown or repeated; write NAME=VALUE for any of {names}")
+            raise invalid(text, f"{word[:40]!r} is unknown or repeated; write NAME=VALUE for any of {names}")
         given[name] = value
     values = _DEFAULTS | given
     if values["host"] and found[1] == "tcp":
-        raise _invalid(text, "only an http or https check has a host")
+        raise invalid(text, "only an http or https check has a host")
     if values["host"] and not _HOST.fullmatch(values["host"]):
-        raise _invalid(text, "write the host as NAME or NAME:PORT, such as shop.example.com")
+        raise invalid(text, "write the host as NAME or NAME:PORT, such as shop.example.com")
     check = Check(
         port=int(found[2] or 0),
         path=found[3] or ("" if found[1] == "tcp" else "/"),
@@ -91,8 +90,14 @@ def parse(text: str) -> Check:
         successes=_count(text, "successes", values["successes"]),
     )
     if len(str(check)) >= CHECK_MAX_CHARS:
-        raise _invalid(text, f"shorten it to fewer than {CHECK_MAX_CHARS} characters")
+        raise invalid(text, f"shorten it to fewer than {CHECK_MAX_CHARS} characters")
     return check
+
+
+def is_target(text: str) -> bool:
+    """Return whether a text is a check without settings."""
+    found = _FORM.fullmatch(text)
+    return found is not None and not (found[1] == "tcp" and found[3]) and 1 <= int(found[2] or 1) <= 65535
 
 
 def is_extended(text: str) -> bool:
@@ -128,18 +133,20 @@ def update_flags(has: str, wanted: str) -> list[str]:
 
 
 def _seconds(text: str, name: str, value: str) -> float:
-    found = _DURATION.fullmatch(value)
-    ms = round(float(found[1]) * _UNIT_MS[found[2]]) if found else 0
-    if not DURATION_MIN_MS <= ms <= DURATION_MAX_MS:
-        raise _invalid(text, f"the {name} is a duration from 100ms to 1h, such as 5s")
+    parts = _DURATION.findall(value)
+    ms = round(sum(float(number) * _UNIT_MS[unit] for number, unit in parts))
+    is_whole = not _DURATION.sub("", value) and (len(parts) == 1 or all(unit for _, unit in parts))
+    if not is_whole or not DURATION_MIN_MS <= ms <= DURATION_MAX_MS:
+        raise invalid(text, f"the {name} is a duration from 100ms to 1h, such as 5s")
     return ms / 1000
 
 
 def _count(text: str, name: str, value: str) -> int:
     if not (value.isascii() and value.isdigit() and 1 <= int(value) <= COUNT_MAX):
-        raise _invalid(text, f"{name} is a number from 1 to {COUNT_MAX}")
+        raise invalid(text, f"{name} is a number from 1 to {COUNT_MAX}")
     return int(value)
 
 
-def _invalid(text: str, hint: str) -> BadRequest:
+def invalid(text: str, hint: str) -> BadRequest:
+    """Return the error for a check that is refused."""
     return BadRequest(f"check {text[:80]!r} is not valid", hint)

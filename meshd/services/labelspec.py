@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from meshd.errors import BadRequest
 from meshd.model import Service
-from meshd.services import checkspec, spec
+from meshd.plan import portadvice
+from meshd.services import checkinput, checkspec, spec
 from meshd.services.spec import Settings
 
 LABEL = "meshd.service"
@@ -18,7 +19,10 @@ REPEATABLE = ("publish", "https", "lan-address")
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
 _PORT = re.compile(r"[0-9]+(-[0-9]+)?([:/].*)?")
-_NAME_OR_RANGE = re.compile(r"[0-9]+-[0-9]+")
+_NAME_OR_RANGE = re.compile(r"([0-9]{1,63})-([0-9]{1,63})")
+_PROTOCOLS = ("tcp", "udp", "sctp")
+_KEYWORDS = (*_PROTOCOLS, "port", "ports", "expose", "publish", "spread")
+_RANGE_LOWEST = 20  # no range of ports starts lower, so "1-2" is a name
 
 
 class Declaration(NamedTuple):
@@ -41,6 +45,7 @@ def parse(text: str, default_name: str) -> Declaration:
         raise BadRequest("it has a comma after a port", "separate ports and options with spaces")
     if _starts_with_name(words):
         name = words.pop(0)
+        _check_is_name(name, [*filter(_PORT.fullmatch, words)], default_name)
     ports = []
     options: dict[str, list[str]] = {key: [] for key in (*REPEATABLE, "network", *checkspec.LABEL_KEYS)}
     for word in words:
@@ -50,9 +55,9 @@ def parse(text: str, default_name: str) -> Declaration:
         elif value and key in options and (key in REPEATABLE or not options[key]):
             options[key].append(value)
         elif word not in ("affinity", "spread"):
-            raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
+            raise BadRequest(f"{word[:80]!r} is unknown or repeated", _advice(word, ports, options))
     if not ports:
-        raise BadRequest("it names no port", f"write {FORM}")
+        raise BadRequest("it names no port", portadvice.advice(text) or f"write {FORM}")
     if not name:
         raise BadRequest("it names no service", "outside Compose, start the label with the service's name")
     wanted = Settings(
@@ -61,6 +66,42 @@ def parse(text: str, default_name: str) -> Declaration:
         https=tuple(options["https"]), spread="spread" in words, lan_addresses=tuple(options["lan-address"])
     )
     return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
+
+
+def _check_is_name(word: str, ports: list[str], default_name: str) -> None:
+    """Raise BadRequest if a label's first word is probably not meant as the service's name."""
+    what, lower = f"{word[:80]!r} would be the service's name", word.lower()
+    if (ends := _NAME_OR_RANGE.fullmatch(word)) and word != default_name:
+        if _RANGE_LOWEST <= int(ends[1]) < int(ends[2]) <= spec.PORT_HIGHEST:
+            raise BadRequest(what, f"for a range of ports, write {word}/tcp")
+    elif lower in _KEYWORDS and (bare := next((each[:80] for each in ports if "/" not in each), "")):
+        if lower in _PROTOCOLS:
+            meant = f"{bare}/{lower}"
+        else:
+            published = f"{bare.rpartition(':')[2]} publish={bare}"
+            meant = {"publish": published, "spread": f"{bare} spread"}.get(lower, bare)
+        # Outside Compose, the label must start with a name.
+        if lower in _PROTOCOLS or default_name not in ("", lower):
+            raise BadRequest(what, f"write {meant}; for a service of that name, write {word} {bare}/tcp")
+
+
+def _advice(word: str, ports: list[str], options: dict[str, list[str]]) -> str:
+    """Say what to write instead of an unknown word, given the ports and options before it."""
+    key, _, value = word[:80].partition("=")
+    if word.lower() in _PROTOCOLS:
+        return f"write {ports[-1][:80].partition('/')[0] if ports else 'PORT'}/{word.lower()}"
+    if (switch := key.lower().removeprefix("session")) in ("affinity", "spread"):
+        return f"write just {switch} to turn it on, and nothing to leave it off"
+    if "published=" in word and (meant := portadvice.rewritten(word)):
+        return f"write {meant.partition(':')[2]} publish={meant}"
+    if key in ("port", "ports") and (meant := portadvice.rewritten(value)):
+        return f"write just {meant}"
+    if options["check"] and (
+        word.startswith("/") or re.match(r"(?i)\W*(cmd|curl|wget)", options["check"][0])
+    ):
+        return "a check is one word and runs no command, as in check=http:8000:/ready"
+    hint = "" if key in options else checkinput.setting_advice(word, "check-") or portadvice.advice(word)
+    return hint or f"write {FORM}"
 
 
 def _starts_with_name(words: list[str]) -> bool:

@@ -107,10 +107,11 @@ async def update(
         id_ = find(cluster, ctx.service_table, name)
         item = _record(cluster, id_)
         service = records.body_of(item)
+        stored = spec.settings_of(service)
         settings = spec.parse_settings(
-            spec.settings_of(service)._replace(**given), interim=phase is not Phase.COMMAND
+            stored._replace(**given), interim=phase is not Phase.COMMAND, stored=stored
         )
-        if settings == spec.settings_of(service):
+        if settings == stored:
             if cluster.may_miss_edits:
                 await cluster.writer.commit(
                     [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]

@@ -14,9 +14,9 @@ from meshd.model import Network, Service
 from meshd.plan import portranges
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.portranges import PortRange
-from meshd.services import checkspec, lanspec
+from meshd.services import checkinput, checkspec, lanspec
 from meshd.state import labels
-from meshd.state.networks import vips
+from meshd.state.networks import switches, vips
 from meshd.state.networks.lan import LAN_DRIVERS
 
 SERVICES_MAX = 16_384  # limit on the services that one host knows, across all networks
@@ -98,10 +98,13 @@ def parse_name(text: str) -> str:
     return text.lower()
 
 
-def parse_settings(wanted: ServiceRequest | Settings, *, interim: bool = False) -> Settings:
+def parse_settings(
+    wanted: ServiceRequest | Settings, *, interim: bool = False, stored: Settings | None = None
+) -> Settings:
     """Validate settings and normalise their spelling. Raises BadRequest.
 
     ``interim`` settings are a step of `apply`, during which a LAN address may lack its published ports.
+    A value that is already ``stored`` is kept even if only an earlier version accepted it.
     """
     ports, published = _parse_ports("port", wanted.ports), _parse_ports("publish", wanted.published)
     if not ports:
@@ -113,14 +116,14 @@ def parse_settings(wanted: ServiceRequest | Settings, *, interim: bool = False) 
                 f"publish: {each} leads to port {lacking}/{each.protocol}, which the service lacks",
                 "its ports are " + ", ".join(one.called() for one in ports),
             )
-    check = checkspec.parse(wanted.check) if wanted.check else None
+    check = _parse_check(wanted.check, stored) if wanted.check else None
     if check is not None and not check.port and all(each.protocol != "tcp" for each in ports):
         raise BadRequest(
             "check: the service has no TCP port to check",
             "name the backends' port, as in tcp:8000 or http:8000:/ready",
         )
-    selector = labels.parse(label for text in wanted.selector for label in text.split(","))
-    https = _parse_host_names(wanted.https)
+    selector = labels.parse_selector(wanted.selector)
+    https = stored.https if stored and wanted.https == stored.https else _parse_host_names(wanted.https)
     if https and all(each.protocol != "tcp" for each in ports):
         raise BadRequest(
             "https: the service has no TCP port", "add the port on which its backends serve HTTP"
@@ -216,14 +219,26 @@ def _texts(ports: Iterable[PortRange]) -> tuple[str, ...]:
     return tuple(map(str, ports))
 
 
+def _parse_check(text: str, stored: Settings | None) -> checkspec.Check:
+    try:
+        return checkinput.read(text)
+    except BadRequest:
+        if stored is None or text != stored.check:
+            raise
+        return checkspec.parse(text)
+
+
 def _parse_host_names(texts: tuple[str, ...]) -> tuple[str, ...]:
     if len(texts) > HOST_NAMES_MAX:
         raise BadRequest(f"https: {len(texts)} host names were given; the limit is {HOST_NAMES_MAX}")
     for text in texts:
-        if not (text.isascii() and is_host_name(text.lower())):
+        is_setting = text.isdigit() or switches.parse(text) is not None  # https=443, https=true
+        if is_setting or not (text.isascii() and is_host_name(text.lower())):
+            inner = re.fullmatch(r"(?:https?://|Host\(`)([\w.-]+)(?:/|`\))?", text, re.ASCII)
+            example = inner[1] if inner else "shop.example.com"
             raise BadRequest(
                 f"https: {text[:80]!r} is not a valid host name",
-                "write one name such as shop.example.com, in ASCII, without a scheme, port, path or wildcard",
+                f"write one name such as {example}, in ASCII, without a scheme, port, path or wildcard",
             )
     return tuple(sorted({text.lower() for text in texts}))
 

@@ -35,9 +35,11 @@ def check_label(key: str, value: str) -> str:
         raise BadRequest(f"label {key[:40]!r} has {len(label)} characters; the limit is {LABEL_MAX_CHARS}")
     if not _KEY.fullmatch(key):
         hint = "use letters, digits, '_', '.', '/' and '-', with a letter or digit at each end"
+        hint = (":" in key and not value and selector_advice(key)) or hint
         raise BadRequest(f"label {label!r} has an invalid key", hint)
     if not _VALUE.fullmatch(value):
         hint = "use letters, digits, '_', '.', ':', '/', '@', '+' and '-'"
+        hint = "give each label separately" if "," in value and "=" in value else hint
         raise BadRequest(f"label {label!r} has an invalid value", hint)
     return label
 
@@ -83,6 +85,34 @@ def parse(texts: Iterable[str]) -> Labels:
         if labels.setdefault(key, value) != value:
             raise BadRequest(f"label {key[:80]!r} was given twice, with different values")
     return from_mapping(labels)
+
+
+def parse_selector(texts: Sequence[str]) -> Labels:
+    """Parse selectors such as "app=web,tier==front", all of which must match. Raises BadRequest."""
+    terms = (term for text in texts for term in text.split(","))
+    try:
+        return parse("=".join(map(str.strip, re.split("==?", term, maxsplit=1))) for term in terms)
+    except BadRequest:
+        for text in texts:
+            if hint := selector_advice(text):
+                raise BadRequest(f"{text[:80]!r} is not a selector", hint) from None
+        raise
+
+
+def selector_advice(text: str) -> str:
+    """Say what to write instead of a selector in another program's form. Return "" for any other text."""
+    text = text[:LABEL_MAX_CHARS].strip()
+    if re.search(r"!|\snotin\b", text):
+        return "a selector cannot exclude; give the wanted endpoints a label, and write KEY=VALUE"
+    if found := re.search(r"([\w./-]+)\s+in\s*\(\s*([\w.-]+)", text):
+        return f"give one value, as in {found[1]}={found[2]}; to select several, add a common label"
+    if found := re.fullmatch(r"([A-Za-z][\w./-]*): *([\w.-]+)", text):
+        return f"for a label, write {found[1]}={found[2]}"
+    if found := re.fullmatch(r"label[=:]([\w./-]+=[\w.-]*)|[\"']([^\"']+)[\"']", text):
+        return f"write {found[1] or found[2]}"
+    if re.fullmatch(r"[^\s,;=]+=[^\s,;=]+([ ;]+[^\s,;=]+=[^\s,;=]+)+", text):
+        return f"write {re.sub('[ ;]+', ',', text)}"
+    return ""
 
 
 def to_mapping(labels: Labels) -> dict[str, str]:

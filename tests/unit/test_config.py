@@ -191,7 +191,7 @@ def test_a_word_of_few_may_be_written_in_any_letters(said, meant):
     ("text", "hint"),
     [
         ('[gossip]\nport = "7947"', "write it without quotes"),
-        ('[firewall]\nopen_forward = "true"', "write it without quotes"),
+        ('[firewall]\nopen_forward = "true"', "write it without quotes, as true or false"),
         ("[host]\nname = 1", "write it in quotes"),
         ("[host]\nname = 1.5", "write it in quotes"),
         ("[host]\nname = true", "write it in quotes"),

@@ -36,6 +36,9 @@ def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[
     for key, value in given:
         if labels.setdefault(key, value) != value:
             raise click.BadParameter(f"label {key} is given twice, with different values")
+    port = labels.get("metrics.port")
+    if port and not (re.fullmatch("[1-9][0-9]{0,4}", port) and int(port) <= 65535):
+        raise click.BadParameter(f"metrics.port takes just a port number, such as 9100, not {port!r}")
     return labels or None
 
 

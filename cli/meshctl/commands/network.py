@@ -108,6 +108,9 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     If the network already exists with the same settings, the command succeeds. If its settings differ, the
     error names the difference.
     """
+    for key in ("allow", "routed", "vip"):  # these take lists, so the last value is not meant to win
+        if len(values := dict.fromkeys(value for name, value in wanted["options"] if name == key)) > 1:
+            raise click.UsageError(f"--opt {key} is given several times: write {key}={','.join(values)}")
     switched_on = {flag: "yes" for flag in ("encrypted", "kubernetes") if wanted.pop(flag)}
     wanted.update(options={**dict(wanted["options"]), **switched_on}, labels=dict(wanted["labels"]))
     for flag in ("parent", "mode"):

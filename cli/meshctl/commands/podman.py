@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
+from meshctl import params
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound
 
@@ -17,7 +18,7 @@ SWITCH_OPTIONS = ("host-access", "broadcast")
 DOCKER_MTU = "com.docker.network.driver.mtu"  # the name of the MTU option in Compose files
 LOCAL_OPTIONS = ("network", "metric")  # options that only podman stores; the cluster does not see them
 
-SWITCHES = {"": True, "yes": True, "true": True, "no": False, "false": False}
+SWITCHES = {"": True, **params.SWITCHES}
 OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # all other yes/no options default to no
 METRIC_MAX = 2**31
 
@@ -96,9 +97,9 @@ def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
         elif key in NUMBER_OPTIONS:
             request[key] = _number(key, value)
         elif key in SWITCH_OPTIONS:
-            if value not in SWITCHES:
+            if value.lower() not in SWITCHES:
                 raise Failed(f"option {key} cannot be {value!r}", "give yes or no")
-            request[key.replace("-", "_")] = SWITCHES[value]
+            request[key.replace("-", "_")] = SWITCHES[value.lower()]
         elif key not in LOCAL_OPTIONS:
             request["options"][key] = value
     return request
@@ -143,7 +144,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
 
 def _normalized(value: str) -> bool | set[str]:
     """Make an option's value comparable: convert yes/no to a bool, and a comma-separated list to a set."""
-    return SWITCHES[value] if value in SWITCHES else {word.strip() for word in value.split(",")}
+    return SWITCHES.get(value.lower(), {word.strip() for word in value.split(",")})
 
 
 def _value_text(value: object) -> str:

@@ -194,7 +194,7 @@ def _services(services: Table) -> dict[str, spec.Settings]:
         )
         given = spec.Settings(
             ports=table.texts("ports"),
-            selector=tuple(part.strip() for text in table.texts("select") for part in text.split(",")),
+            selector=table.texts("select"),
             published=table.texts("publish"),
             check=table.text("check"),
             affinity=table.flag("affinity"),

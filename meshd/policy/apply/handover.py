@@ -41,5 +41,5 @@ def early_services(target: Target, targets: Sequence[Target]) -> Mapping[str, Se
                 published=(*before.published, *ports), lan_addresses=(*before.lan_addresses, *taken)
             )
             with suppress(BadRequest):  # the old and the new ports overlap, or are too many together
-                found[name] = spec.parse_settings(early, interim=True)
+                found[name] = spec.parse_settings(early, interim=True, stored=before)
     return found

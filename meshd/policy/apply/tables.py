@@ -13,6 +13,14 @@ from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavaila
 from meshd.policy.apply.lines import Place, dotted, line_of, lines_of
 
 UNCHANGED = "; nothing was changed"
+# For the keys whose values are lists or tables in the files of Compose and Kubernetes.
+_EXAMPLES = {
+    "check": '"http:8000:/ready timeout=5s"',
+    "ports": '["80", "53/udp"]',
+    "publish": '["8080:80"]',
+    "https": '["shop.example.com"]',
+    **dict.fromkeys(("select", "from", "to"), '"app=web,tier=front"'),
+}
 
 
 @dataclass(frozen=True)
@@ -108,7 +116,9 @@ class Table:
         if type(value) is int:  # accept a bare number, so that a port number needs no quotes
             return str(value)
         if not isinstance(value, str) or not value:
-            raise self.error(f"expected text in quotes, but found {_value_text(value)}", "", *keys)
+            example = _EXAMPLES.get(str(keys[0]))
+            hint = f"write it like {keys[0]} = {example}" if example else ""
+            raise self.error(f"expected text in quotes, but found {_value_text(value)}", hint, *keys)
         if blemish := toml.encoding_problem(value):
             raise self.error(f"{_value_text(value)} has {blemish}", "", *keys)
         return value

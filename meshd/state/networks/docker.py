@@ -11,6 +11,7 @@ import msgspec
 from meshd import shell
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, Network, Subnet
+from meshd.state.networks import switches
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.lan import MODES, mode_of, parent_of
 from meshd.state.networks.request import NAME, OPTIONS, NetworkRequest
@@ -18,7 +19,6 @@ from meshd.state.networks.request import NAME, OPTIONS, NetworkRequest
 SHORT_ID = 12
 """The length of Docker's short ids. An unnamed network or endpoint uses its short id as its name."""
 
-FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 MTU_KEYS = ("mtu", "com.docker.network.driver.mtu")
 OWN_KEYS = ("driver", "parent", "mode", *MTU_KEYS, "vni", "host-access", "broadcast")
 """The option names that ``docker network create -o`` accepts besides OPTIONS in state/networks/request.py."""
@@ -85,9 +85,9 @@ def read(wanted: CreateArguments) -> NetworkRequest:
 
 
 def _flag(key: str, value: str) -> bool:
-    if value not in FLAGS:
+    if (is_on := switches.parse(value)) is None:
         raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use yes or no")
-    return FLAGS[value]
+    return is_on
 
 
 def _number(key: str, value: str) -> int:

@@ -3,29 +3,16 @@
 A host that does not know the option refuses such networks, so it never sends their packets in clear text.
 """
 
-from collections.abc import Mapping
-
 from meshd import config
 from meshd.model import Network
 
 OPTION = "encrypted"
 DRIVERS = ("overlay",)
-YES = {"": True, "yes": True, "true": True, "no": False, "false": False}
-"""The option's accepted values, as Docker users write them: ``--opt encrypted``, ``-o encrypted=true``."""
 
 TUNNEL_OVERHEAD = {4: 60, 16: 80}
 """WireGuard's overhead per packet (IP and UDP headers plus 32 bytes), keyed by underlay address length."""
 PADDED_TO = 16
 """WireGuard pads packets to a multiple of this many bytes, up to the device's MTU."""
-
-
-def normalise_option(options: Mapping[str, str]) -> dict[str, str]:
-    """Normalise the ``encrypted`` option to "yes" or absent. Invalid values are kept, to be refused later."""
-    said = options.get(OPTION)
-    if said not in YES:
-        return dict(options)
-    rest = {key: value for key, value in options.items() if key != OPTION}
-    return {**rest, OPTION: "yes"} if YES[said] else rest
 
 
 def is_encrypted(network: Network) -> bool:

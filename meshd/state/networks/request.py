@@ -10,7 +10,7 @@ from meshd import config
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, HostFacts, HostId, Kind, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS, Layout, Prefix
-from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
+from meshd.state.networks import allowed, encrypted, kubernetes, routed, switches, vips
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encap import plan_mtu, plan_vni
 from meshd.state.networks.lan import (
@@ -120,9 +120,22 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     mode: str | None = None
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "options", encrypted.normalise_option(self.options))
+        msgspec.structs.force_setattr(self, "options", normalise_switches(self.options))
         if kubernetes.OPTION in self.options:
             msgspec.structs.force_setattr(self, "host_access", True)
+
+
+def normalise_switches(options: Mapping[str, str]) -> dict[str, str]:
+    """Spell the on/off options as records do. Invalid values are kept, to be refused later."""
+    found = dict(options)
+    for key, value in options.items():
+        values = OPTIONS[key].values if key in OPTIONS else ()
+        is_on = (key, value) == (encrypted.OPTION, "") or switches.parse(value)  # Docker's --opt encrypted
+        if "yes" in values and is_on is not None:
+            found[key] = "yes" if is_on else "no"
+            if found[key] not in values:  # such an option is off by its absence
+                del found[key]
+    return found
 
 
 def plan_network(

@@ -74,7 +74,7 @@ def test_an_error_shows_eighty_characters_of_what_was_said():
 
 def test_arguments_are_read_without_blanks_and_empty_pairs():
     assert arguments({"CNI_ARGS": "; ip = a ;;K8S_X=b=c;IgnoreUnknown=0"}) == {
-        "ip": "a",
+        "IP": "a",
         "K8S_X": "b=c",
         "IgnoreUnknown": "0",
     }

@@ -33,7 +33,7 @@ WRONG = {
     LISTENER: ["127.0.0.1", "127.0.0.1:65536", "127.0.0.1:80/", ":80", "::1:80"],
     PUBLICATION: ["80:80/icmp", "a:80:80"],
     KEY_VALUE: ["\udcff=a", "=a"],
-    DURATION: ["1h30m", "5ms"],
+    DURATION: ["1h30", "5M"],
     WORD: ["", *(f"a{copied}b" for copied in "\u00a0\u00ad\u2000\u201f\u2060\u2212\ufeff\uff01\uff5e")],
 }
 

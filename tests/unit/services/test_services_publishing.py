@@ -201,7 +201,7 @@ async def test_new_options_wait_until_every_host_knows_them(world, changes):
         ),
         ("10-19", "web 10-19:10-19/tcp"),
         ("10-19 80", "10-19 80:80/tcp"),  # earlier versions took these first words as names
-        ("spread 80", "spread 80:80/tcp"),
+        ("spread 80/tcp", "spread 80:80/tcp"),
     ],
 )
 def test_a_label_takes_the_options(label, canonical):

@@ -45,7 +45,7 @@ def test_port_add_sends_seconds_and_says_what_happens_without_confirmation(daemo
     ]
 
 
-@pytest.mark.parametrize("time", ["", "soon", "-5s", "1d", "5 s", "1e3"])
+@pytest.mark.parametrize("time", ["", "soon", "-5s", "1w", "5 s", "1e3"])
 def test_what_is_no_time_is_wrong_usage(daemon, meshctl, time):
     result = meshctl("bridge", "port", "add", "br0", "eth0", f"--confirm-within={time}")
     assert (result.exit_code, daemon.requests) == (2, [])

@@ -103,7 +103,7 @@ def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
 
 
 @pytest.mark.parametrize(
-    ("key", "value"), [("speed", "9"), ("broadcast", "1"), ("mtu", "-1"), ("mtu", "²"), ("vni", "1" * 10)]
+    ("key", "value"), [("speed", "9"), ("broadcast", "2"), ("mtu", "-1"), ("mtu", "²"), ("vni", "1" * 10)]
 )
 def test_an_unknown_option_or_value_is_refused_by_name(key, value):
     with pytest.raises(BadRequest, match=f"option {key} "):

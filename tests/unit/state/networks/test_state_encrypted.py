@@ -2,7 +2,8 @@
 
 import pytest
 
-from meshd.state.networks.encrypted import normalise_option, overlay_needs, overlay_overhead, tunnel_room
+from meshd.state.networks.encrypted import overlay_needs, overlay_overhead, tunnel_room
+from meshd.state.networks.request import normalise_switches
 
 V4, V6 = bytes(4), bytes(16)
 
@@ -30,10 +31,10 @@ def test_a_network_in_clear_pays_for_vxlan_alone():
     [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", None), ("false", None), ("aes", "aes")],
 )
 def test_the_option_has_one_spelling_in_records(said, meant):
-    assert normalise_option({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
+    assert normalise_switches({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
         {"encrypted": meant} if meant else {}
     )
-    assert normalise_option({}) == {}
+    assert normalise_switches({}) == {}
 
 
 def test_a_packet_needs_room_for_wireguards_padding():
