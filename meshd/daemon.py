@@ -27,7 +27,7 @@ from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.docker import binding
 from meshd.docker.context import DockerContext
 from meshd.docker.server import DockerServer
-from meshd.endpoints import adopt, detach, lan
+from meshd.endpoints import adopt, detach, hostaccess, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
 from meshd.hosts.feature import HostsFeature
@@ -131,6 +131,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _unless_disk_fails(adopt.at_start, features.endpoints.ctx)
         await _unless_disk_fails(ledger.at_start, cluster, features.policy.enforcer, features.policy.ledger)
         await ensure_bridge(cluster)
+        await _unless_disk_fails(hostaccess.resume_after_boot, cluster, cluster.writer)
         await _unless_disk_fails(detach.release_other_boots, cluster, features.addresses.former_addresses)
         features.kubernetes.enforcer.at_start()
         await lan.delete_unused_vlans(

@@ -8,7 +8,7 @@ The host's endpoint exists as long as a local container is on the network: the f
 the last detach releases it. If either is interrupted, a periodic job catches up.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
-NodePorts must reach pods from nodes that run none.
+NodePorts must reach pods from nodes that run none. It outlasts reboots too, as policies may name its address.
 """
 
 import re
@@ -96,6 +96,20 @@ async def keep_all(ctx: EndpointContext) -> None:
         raise refused[0]
 
 
+async def resume_after_boot(tables: Tables, writer: RecordWriter) -> None:
+    """Carry this host's endpoints on Kubernetes networks over from an earlier boot. Call once at start.
+
+    The reconciler then creates their devices again. Raises Unavailable on a disk error.
+    """
+    for id_ in [*tables.attachments.host_access()]:
+        endpoint, attachment = tables.endpoints.get(id_), tables.attachments[id_]
+        if endpoint and attachment.boot_id != tables.boot_id and _is_permanent(tables, endpoint.network):
+            endpoint = msgspec.structs.replace(endpoint, name=own_name(tables))
+            await _rewrite(
+                tables, writer, id_, endpoint, msgspec.structs.replace(attachment, boot_id=tables.boot_id)
+            )
+
+
 def left_to_drain(tables: Tables) -> int:
     """Count the local endpoints that must be detached before this host is drained.
 
@@ -126,13 +140,17 @@ async def _rename(tables: Tables, writer: RecordWriter, network: Item, id_: Endp
     The reconciler then renames the device.
     """
     name = _device(network)
-    told, plugged = item_of(tables, id_), tables.store.get(Kind.ATTACHMENT, id_)
-    if told is None or plugged is None:
-        return
     endpoint = msgspec.structs.replace(tables.endpoints[id_], ifname=name)
     attachment = msgspec.structs.replace(tables.attachments[id_], ifname=name, peer_if=name)
+    await _rewrite(tables, writer, id_, endpoint, attachment)
+
+
+async def _rewrite(
+    tables: Tables, writer: RecordWriter, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
+) -> None:
+    records = (item_of(tables, id_), endpoint), (tables.store.get(Kind.ATTACHMENT, id_), attachment)
     await writer.commit(
-        [next_version(tables, writer, told, endpoint), next_version(tables, writer, plugged, attachment)]
+        [next_version(tables, writer, item, body) for item, body in records if item and item.body != body]
     )
 
 

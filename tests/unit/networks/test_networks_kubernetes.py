@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.endpoints import hostaccess
-from meshd.endpoints.detach import detach
+from meshd.endpoints.detach import detach, release_other_boots
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, InUse
 from meshd.networks.networks import create_network, facts
@@ -60,6 +60,17 @@ async def test_every_host_has_an_endpoint_before_its_first_pod_and_after_its_las
     pod = await attach(two, POD)
     assert [hostaccess.left_to_drain(host) for host in (one, two)] == [0, 1]
     await detach(two.features.endpoints.ctx, pod.id)
+    await housekeeping(one, two)
+    assert one.endpoints == before
+
+
+async def test_a_node_keeps_its_endpoint_through_a_reboot_and_its_pods_do_not():
+    _, (one, two) = await cluster_of(2)
+    before = dict(one.endpoints)
+    await attach(two, POD)
+    two.boot_id = "the next boot"
+    await hostaccess.resume_after_boot(two, two.writer)
+    await release_other_boots(two, two.features.addresses.former_addresses)
     await housekeeping(one, two)
     assert one.endpoints == before
 
