@@ -26,6 +26,7 @@ FIELD_BYTES = 4
 """The fields of a concatenation are aligned to this size, because nf_tables has 32-bit registers."""
 
 MSS = "tcp option maxseg size"  # nft's name for the maximum segment size in a TCP SYN
+PORT_BLOCK = "@th,16,8"  # a port's high byte; nft cannot mask a field in the key of a map
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
@@ -83,6 +84,7 @@ FIELDS: dict[str, Field] = {
     "inet_proto": Field(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     MSS: Field(2, lambda value: str(int.from_bytes(value, "big"))),
+    PORT_BLOCK: Field(1, lambda value: f"0x{value.hex()}"),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
     "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
     "@ll,48,48": Field(6, lambda value: f"0x{value.hex()}"),  # a MAC
@@ -102,13 +104,18 @@ class SetSpec(NamedTuple):
     # repair its elements.
     learned: bool = False
     # In an interval set, each element is a range: its key holds the lower bounds of all fields, then the
-    # upper bounds. Ranges must not overlap. Changing an interval set gets slower as the set grows, which is
-    # not so for other sets.
+    # upper bounds. Ranges must not overlap. If the key has several fields, each change gets slower as the set
+    # grows, which is not so for other sets.
     interval: bool = False
     size: int = 0  # the maximum number of elements; 0 means LEARNED_SIZE in a learned set, else no limit
     timeout_s: int = 0  # in a learned set, how long an element stays after its last update
     counted: bool = False  # in a learned set, each element counts the packets that update it
     initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
+
+    @property
+    def has_boundaries(self) -> bool:
+        """Whether the kernel stores each range as two elements: its first key, and the key after its last."""
+        return self.interval and len(self.key) == 1
 
 
 SETS: dict[str, SetSpec] = {
@@ -255,7 +262,13 @@ def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
 _UNNAMED = ("fib saddr oifname", "ct zone", MSS)
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
-_LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr", "classid": "meta priority"}
+_LIKE = {
+    "ifname": "iifname",
+    "mark": "meta mark",
+    "ether_addr": "ether saddr",
+    "classid": "meta priority",
+    "inet_proto": "meta l4proto",
+}
 """``typeof`` takes expressions, not the names of types: an expression for each type."""
 LEARNED_SIZE = 65536
 """The default size of a learned set. The kernel preallocates a hash table for the size modulo 65,536, and

@@ -57,8 +57,6 @@ class Ruleset:
         for set_name, spec in sets.items():
             if spec.family not in chains:
                 raise ValueError(f"set {set_name} is in the family {spec.family}, which has no chains")
-            if spec.interval and len(spec.key) < 2:
-                raise ValueError(f"the key of the interval set {set_name} needs at least two fields")
             if spec.interval and {"mark", "classid"} & {*spec.key}:
                 raise ValueError(
                     f"nft's versions disagree on the byte order of the key of the set {set_name}"

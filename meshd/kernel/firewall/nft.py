@@ -371,8 +371,14 @@ class Firewall:
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:
-        chunks = ((name, chunk) for name in sets for chunk in self._dump(table, name))
-        return dict(each for name, chunk in chunks for each in nftelements.parse(name, chunk))
+        found: Elements = {}
+        for name in sets:
+            chunks = self._dump(table, name)
+            if self._sets[name].has_boundaries:
+                found.update(nftelements.parse_boundaries(name, chunks))
+            else:
+                found.update(each for chunk in chunks for each in nftelements.parse(name, chunk))
+        return found
 
     def _dump(self, table: str, name: str) -> list[bytes]:
         """Dump an nftables set, or return [] if it is missing.

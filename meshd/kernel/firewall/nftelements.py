@@ -6,7 +6,7 @@ linux/netfilter/nfnetlink.h.
 
 import itertools
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.kernel.netlink import frames
 from meshd.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
@@ -25,7 +25,8 @@ NFT_MSG_NEWSETELEM, NFT_MSG_GETSETELEM, NFT_MSG_DELSETELEM = 12, 13, 14
 NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
 NFTA_LIST_ELEM = 1
 NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_EXPIRATION = 1, 2, 5
-NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY_END = 7, 10
+NFTA_SET_ELEM_FLAGS, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY_END = 3, 7, 10
+NFT_SET_ELEM_INTERVAL_END = (1).to_bytes(4, "big")
 NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS = 2, 2
 NFTA_DATA_VALUE = 1
 FAMILIES = {"inet": 1, "ip": 2, "arp": 3, "netdev": 5, "bridge": 7, "ip6": 10}
@@ -86,6 +87,23 @@ def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
         yield element, _value(fields.get(NFTA_SET_ELEM_DATA, b""))
 
 
+def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Element, bytes]]:
+    """Yield (element, data) pairs from the whole dump of a set that ``has_boundaries``."""
+    boundaries = sorted(
+        (
+            of.key,
+            fields.get(NFTA_SET_ELEM_FLAGS) != NFT_SET_ELEM_INTERVAL_END,
+            fields.get(NFTA_SET_ELEM_DATA, b""),
+        )
+        for chunk in chunks
+        for of, fields in _parse(name, chunk)
+    )
+    for (first, starts, data), after in itertools.zip_longest(boundaries, boundaries[1:]):
+        if starts:
+            end = int.from_bytes(after[0]) if after else 1 << 8 * len(first)
+            yield Element(name, first + (end - 1).to_bytes(len(first))), _value(data)
+
+
 def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
     """Yield each element in one buffer of a set's dump, with its counter and remaining lifetime."""
     for element, fields in _parse(name, chunk):
@@ -127,7 +145,9 @@ def _messages(
         count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
         for start in range(0, len(keys), count):
             packed = b"".join(
-                _element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
+                _boundaries(of.key, elements[of])
+                if spec.has_boundaries
+                else _element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
                 for of in keys[start : start + count]
             )
             body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
@@ -149,6 +169,16 @@ def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes
     if left_ms:
         packed += frames.attribute(NFTA_SET_ELEM_EXPIRATION, left_ms.to_bytes(8, "big"))
     return frames.nested(NFTA_LIST_ELEM, packed)
+
+
+def _boundaries(key: bytes, data: bytes) -> bytes:
+    size = len(key) // 2
+    start, end = _element(key[:size], data, interval=False), int.from_bytes(key[size:]) + 1
+    if end >> 8 * size:  # the range includes the highest key
+        return start
+    packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, end.to_bytes(size)))
+    flags = frames.attribute(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END)
+    return start + frames.nested(NFTA_LIST_ELEM, packed + flags)
 
 
 def _value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:

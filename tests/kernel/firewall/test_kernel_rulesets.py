@@ -1,5 +1,8 @@
 """The life cycle of the nftables tables that a feature owns."""
 
+import itertools
+import random
+
 import pytest
 
 from meshd.errors import KernelError
@@ -203,3 +206,23 @@ def test_a_learned_value_is_replaced_only_if_it_is_still_the_one_that_was_read(n
     assert held() == [third[key].data]
     assert netns.call(daemon.tables.relearn, third, {})
     assert held() == []
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize(("kind", "bits"), [("ipv4_addr", 32), ("ipv6_addr", 128)])
+def test_ranges_of_one_field_can_split_merge_and_touch_without_recreating_the_table(netns, start, kind, bits):
+    daemon = start(CHAINS, SETS | {"spans": SetSpec("inet", (kind,), ("classid",), interval=True)})
+    rng, rules, handles = random.Random(bits), daemon.rules, set()
+    few = [*range(6), 256, 1 << 24, *range((1 << bits) - 2, (1 << bits) + 1)]
+    daemon.ports("mh1")
+    for edges in [*[few] * 60, *[[*range(2000), 1 << bits]] * 3, []]:
+        spans = itertools.pairwise(each for each in edges if rng.random() < 0.7)
+        wanted = {
+            rules.key("spans", (first, end - 1)): rules.value("spans", rng.randint(1, 2))
+            for first, end in spans
+            if rng.random() < 0.7
+        }
+        daemon.put("spans", wanted)
+        assert netns.call(daemon.tables.held) == rules.wanted()
+        handles.update(daemon.tables._firewall._handles)
+    assert len(handles) == len(CHAINS)
