@@ -248,6 +248,8 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
     # The host's public addresses other than ``vtep``. The policy selector ``internet`` leaves them out.
     addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
+    # The stable addresses of the host's NICs, other than ``vtep``. A NetworkPolicy admits a node by these.
+    nic_addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class Subnet(msgspec.Struct, frozen=True, array_like=True):

@@ -113,6 +113,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     vtep = published(cluster.settings, Address(underlay.address, 0)).packed
     held = sorted(underlay.held, key=lambda each: (not each.outward, not each.lasting, each.ip))
     public = dict.fromkeys(each.ip for each in held if each.ip != vtep and is_public(each.ip))
+    on_nics = dict.fromkeys(each.ip for each in held if each.ip != vtep and each.outward and each.lasting)
     return HostFacts(
         name=cluster.members[cluster.me].facts.name,
         vtep=vtep,
@@ -124,6 +125,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
         tunnel=cluster.tunnel_key,
         tunnel_port=cluster.settings.wireguard.port,
         addresses=tuple(public)[:HOST_ADDRESSES_MAX],
+        nic_addresses=tuple(on_nics)[:HOST_ADDRESSES_MAX],
     )
 
 

@@ -17,16 +17,24 @@ which may always call its pods, or were judged when the node routed them. The ch
 policy, which resets the priority. ``unmark`` clears the bits from the packet's first pass.
 
 ``input``: judges pods' calls to their node. A DNS query that meshd has redirected to its name server is
-judged by the address that the pod asked.
+judged by the address that the pod asked. Port 53 is in no whole block of ports, as port 0 is invalid.
 
-``in``, ``out``: return if the pod's rules allow the connection. Pods that the rules treat alike form a
-numbered *class* (map ``who``), so one pod's change is one set element. The packet's priority holds it.
+``in``, ``out``, ``audience``, ``last``: return if the pod's rules allow the connection. The packet's priority
+holds first the peer's class and then the audience (permissions.py). A peer can have a class as a pod
+(``who``), one for its address family (``anywhere``), and one for its range of addresses.
+
+``node``: for another node's calls, the class of its own addresses replaces that of its range. The clients
+that it masquerades differ only in their TTL (plan/clientaddress.py), so a reply passes if either is allowed.
+
+``client``: records a denied client of an admitted node without the node's address, or it would seem allowed.
 """
 
+import itertools
+
 from meshd.plan import barrier, marks, names
-from meshd.plan.claims import FROM_NODE, UPLINK_LABEL
-from meshd.plan.elements import PROTOCOLS, SetSpec
-from meshd.policy.chains import BLOCK_PORTS, DENIED_MAX, DENIED_S
+from meshd.plan.claims import FROM_NODE, MASQUERADED_TTL, OWN_CALL_TTL, UPLINK_LABEL
+from meshd.plan.elements import PORT_BLOCK, SetSpec
+from meshd.policy.chains import DENIED_MAX, DENIED_S
 from meshd.policy.words import ADDRESSES, CLASS, IN, NUMBER, OUT, PORT, PROTOCOL, render, words
 
 WAYS = {"ingress": IN, "egress": OUT}
@@ -39,27 +47,27 @@ def _sets() -> dict[str, SetSpec]:
         return SetSpec("inet", key)
 
     sets = {name: SetSpec("bridge", (PORT,)) for name in ("node", "closed_in", "closed_out")}
+    sets["anywhere"] = SetSpec("inet", ("nf_proto",), (CLASS,))
+    for way in WAYS.values():
+        sets |= {
+            f"ports_{way}": SetSpec("inet", (CLASS, PROTOCOL, NUMBER), (CLASS,)),
+            f"blocks_{way}": SetSpec("inet", (CLASS, PROTOCOL, PORT_BLOCK), (CLASS,)),
+            f"protocols_{way}": SetSpec("inet", (CLASS, PROTOCOL), (CLASS,)),
+            f"all_{way}": SetSpec("inet", (CLASS,), (CLASS,)),
+        }
     for version, address in ADDRESSES.items():
         flow = address, address, PROTOCOL, NUMBER  # the local pod, the other end, the server's port
         sets |= {
             f"isolated{version}": inet(address),  # in either direction
             f"selves{version}": inet(address, address),
             f"who{version}": SetSpec("inet", (address,), (CLASS,)),
+            f"nodes{version}": SetSpec("inet", (address,), (CLASS,)),
+            f"ranges{version}": SetSpec("inet", (address,), (CLASS,), interval=True),
+            f"allowed{version}": inet(address, CLASS),  # a local pod, and an audience that it is in
         }
         for way in WAYS.values():
             sets |= {
                 f"isolated_{way}{version}": inet(address),
-                # One set for each protocol, as nft 1.0.6 cannot look up the protocol in an interval set.
-                **{
-                    f"ranges_{each}_{way}{version}": SetSpec(
-                        "inet", (address, address, NUMBER), interval=True
-                    )
-                    for each in PROTOCOLS
-                },
-                f"ranges_all_{way}{version}": SetSpec("inet", (address, address), interval=True),
-                f"all_{way}{version}": inet(address, CLASS),
-                f"ports_{way}{version}": inet(address, CLASS, PROTOCOL, NUMBER),  # port 0 stands for all
-                f"blocks_{way}{version}": inet(address, CLASS, PROTOCOL, NUMBER),  # BLOCK_PORTS ports each
                 f"denied_{way}{version}": SetSpec(
                     "inet", flow, learned=True, counted=True, timeout_s=DENIED_S, size=DENIED_MAX
                 ),
@@ -132,6 +140,13 @@ _INET = f"""
 		oifname "{names.BRIDGE}*" goto m_mark
 	}}
 
+	chain m_audience_query {{
+		meta l4proto {{ tcp, udp }} \
+meta priority set meta priority . meta l4proto . ct original proto-dst map @m_ports_out return
+		meta priority set meta priority . meta l4proto map @m_protocols_out return
+		meta priority set meta priority map @m_all_out
+	}}
+
 	chain m_pass {{
 		meta priority set 0:0 goto m_mark
 	}}
@@ -166,6 +181,16 @@ _VERSION = """
 		goto m_pass
 	}
 
+	chain m_node$v {
+		jump m_audience_in_request
+		goto m_last_in_request$v
+	}
+
+	chain m_client$v {
+		meta l4proto { tcp, udp, sctp } update @m_denied_in$v { $own . $nobody . meta l4proto . th dport }
+		drop
+	}
+
 	chain m_to_node$v {
 		ct state related meta l4proto $icmp accept
 		ct direction reply accept
@@ -177,25 +202,43 @@ _VERSION = """
 	}
 
 	chain m_query$v {
-		$query @m_ranges_all_out$v accept
-		meta l4proto tcp $query . ct original proto-dst @m_ranges_tcp_out$v accept
-		meta l4proto udp $query . ct original proto-dst @m_ranges_udp_out$v accept
+		$cls set 0:0 $cls set meta nfproto map @m_anywhere jump m_audience_query
+		$ip saddr . $cls @m_allowed$v $cls set 0:0 accept
+		$cls set ct original $ip daddr map @m_ranges$v jump m_audience_query
+		$ip saddr . $cls @m_allowed$v $cls set 0:0 accept
 		meta l4proto { tcp, udp } update @m_denied_out$v { $query . meta l4proto . ct original proto-dst }
 		drop
 	}
 """
 
+_AUDIENCE = """
+	chain m_audience_$name {
+		$cls set $cls . meta l4proto . $server_port map @m_ports_$opened return
+		[request] $cls set $cls . meta l4proto . @th,16,8 map @m_blocks_$opened return
+		[reply] $cls set $cls . meta l4proto . @th,0,8 map @m_blocks_$opened return
+		$cls set $cls . meta l4proto map @m_protocols_$opened return
+		$cls set $cls map @m_all_$opened
+	}
+"""
+
 _ASK = """
-	chain m_${opened}_$kind$v {
-		meta priority set 0:0 meta priority set $peer map @m_who$v
-		$own . meta priority . meta l4proto . $server_port @m_ports_$opened$v return
-		$own . meta priority @m_all_$opened$v return
-		$own . $peer @m_ranges_all_$opened$v return
-		meta l4proto tcp $own . $peer . $server_port @m_ranges_tcp_$opened$v return
-		meta l4proto udp $own . $peer . $server_port @m_ranges_udp_$opened$v return
-		meta l4proto sctp $own . $peer . $server_port @m_ranges_sctp_$opened$v return
-		$own . meta priority . meta l4proto . $server_port & $block @m_blocks_$opened$v return
-		$own . meta priority . meta l4proto . $server_port & 0 @m_ports_$opened$v return
+	chain m_$name$v {
+		$cls set 0:0 $cls set $peer map @m_who$v jump m_audience_$name
+		$own . $cls @m_allowed$v return
+		$cls set meta nfproto map @m_anywhere jump m_audience_$name
+		$own . $cls @m_allowed$v return
+		[in request] $ttl != $masqueraded $cls set $peer map @m_nodes$v goto m_node$v
+		[out reply] $cls set $peer map @m_nodes$v jump m_audience_$name
+		[out reply] $own . $cls @m_allowed$v return
+		$cls set $peer map @m_ranges$v jump m_audience_$name
+		[in request] $own . $cls @m_allowed$v return
+		[in request] $cls set $peer map @m_nodes$v jump m_audience_$name
+		[in request] $own . $cls @m_allowed$v goto m_client$v
+		goto m_last_$name$v
+	}
+
+	chain m_last_$name$v {
+		$own . $cls @m_allowed$v return
 		meta l4proto { tcp, udp, sctp } \
 update @m_denied_$opened$v { $own . $peer . meta l4proto . $server_port } drop
 		update @m_denied_$opened$v { $own . $peer . meta l4proto . $server_port & 0 }
@@ -205,17 +248,24 @@ update @m_denied_$opened$v { $own . $peer . meta l4proto . $server_port } drop
 
 
 def _inet_chains() -> str:
-    text = _INET
+    text, masqueraded = _INET, f"{OWN_CALL_TTL}-{MASQUERADED_TTL}"
     for version in ADDRESSES:
         ip = words(IN, version)["ip"]
         query = f"{ip} saddr . ct original {ip} daddr"
+        nobody = f"{ip} saddr & {'0.0.0.0' if version == 4 else '::'}"
         text += render(
-            _VERSION, words(IN, version), discovery=_DISCOVERY, name_port=names.NAME_PORT, query=query
+            _VERSION,
+            words(IN, version),
+            discovery=_DISCOVERY,
+            name_port=names.NAME_PORT,
+            query=query,
+            nobody=nobody,
         )
-        for way in (IN, OUT):
-            for opened in (IN, OUT):
-                kind = "request" if way == opened else "reply"
-                text += render(_ASK, words(way, version, opened), kind=kind, block=0x10000 - BLOCK_PORTS)
+    for way, opened in itertools.product((IN, OUT), repeat=2):
+        name = f"{opened}_{'request' if way == opened else 'reply'}"
+        text += render(_AUDIENCE, words(way, 4, opened), name=name)
+        for version, ttl in ((4, "ip ttl"), (6, "ip6 hoplimit")):
+            text += render(_ASK, words(way, version, opened), name=name, ttl=ttl, masqueraded=masqueraded)
     return text
 
 

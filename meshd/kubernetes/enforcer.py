@@ -18,7 +18,7 @@ from meshd.kubernetes.pods import Pods
 from meshd.kubernetes.protocol import Contact, LocalPod, Update
 from meshd.kubernetes.saved import Confirmed, Entry, PortEntry, SavedRules
 from meshd.kubernetes.tables import PodTables
-from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, NetworkId
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.kubernetes import is_kubernetes
@@ -34,6 +34,7 @@ OFF_MARKER = (
 NO_BRIDGE_NETFILTER = "the kernel module br_netfilter is not loaded"
 LOAD_MODULE = shell.command("modprobe", "br_netfilter")
 TEND_S = 5.0
+MARKS_CLIENTS = "node-calls"  # a capability (state/capabilities.py)
 
 
 class Pod(NamedTuple):
@@ -150,6 +151,16 @@ class PodEnforcer:
             port = cluster.attachments[id_].host_if if id_ in cluster.attachments else names.veth(id_)
         self.pods.put_endpoint(id_, endpoint, port)
 
+    def host_changed(self, id_: HostId) -> None:
+        """Follow a change of a node's addresses or version.
+
+        Admitting a node that does not mark its NodePorts' clients would admit all of those too.
+        """
+        if self.pods is not None:
+            facts, member = self._cluster.hosts.get(id_), self._cluster.members.get(id_)
+            marks = member is not None and MARKS_CLIENTS in member.facts.features
+            self.pods.put_host(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
+
     def network_changed(self, id_: NetworkId) -> None:
         """Follow a change of a network's record, which may arrive after those of its endpoints."""
         network = self._cluster.networks.get(id_)
@@ -222,6 +233,8 @@ class PodEnforcer:
                 pods.put_interface(entry.port, entry.interface)
             else:
                 self.confirmed_at = entry.at
+        for host in self._cluster.hosts:
+            self.host_changed(host)
         for network in self._cluster.networks:
             self.network_changed(network)
         self.tables.pending = pods.rules is None

@@ -31,6 +31,8 @@ class KubernetesFeature(Feature):
             on_record={
                 Kind.ENDPOINT: lambda change: enforcer.endpoint_changed(change.key.id),
                 Kind.ATTACHMENT: lambda change: enforcer.endpoint_changed(change.key.id),
+                Kind.HOST: lambda change: enforcer.host_changed(change.key.id),
+                Kind.MEMBER: lambda change: enforcer.host_changed(change.key.id),
                 Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
             },
             jobs=[Job(enforcer.resume_if_set_up), Job(partial(health.update_alarms, cluster, enforcer))],

@@ -7,7 +7,7 @@ import msgspec
 from meshd.kubernetes.protocol import LocalPod, Update
 from meshd.kubernetes.rules import Remote, Rules
 from meshd.kubernetes.tables import Interface, PodTables
-from meshd.model import Endpoint, EndpointId
+from meshd.model import Endpoint, EndpointId, HostId
 from meshd.plan import names
 from meshd.policy.classes import Index
 from meshd.state import pods
@@ -30,6 +30,8 @@ class Pods:
         self._ports: dict[EndpointId, str] = {}  # of the local endpoints
         self._port_at: dict[bytes, str] = {}  # the bridge port in ``interfaces`` that has each address
         self._node: set[str] = set()
+        self._of_nodes: Index[HostId, EndpointId] = Index()  # the endpoints of the nodes themselves
+        self._nics: dict[HostId, tuple[bytes, ...]] = {}
 
     def local(self) -> set[str]:
         """Return the keys of the pods that run on this node."""
@@ -55,6 +57,11 @@ class Pods:
         """Return whether an address is this node's own on a pod network."""
         return any(self._ports.get(id_) in self._node for id_ in self._holders[ip])
 
+    def other_nodes(self) -> list[bytes]:
+        """Return the pod network addresses of the other nodes that ipBlocks can admit by their own."""
+        ids = (id_ for host in self._nics for id_ in self._of_nodes[host] if id_ not in self._ports)
+        return [ip for id_ in ids for ip in self._endpoints[id_].ips]
+
     def unrecorded_ports(self) -> Set[str]:
         """Return the bridge ports in ``interfaces`` that stay there only as long as their device exists."""
         return self.interfaces.keys() - self._ports.values()
@@ -71,6 +78,9 @@ class Pods:
             return Remote(ip)
         (id_,) = self._holders[ip]
         endpoint = self._endpoints[id_]
+        if id_ in self._of_nodes[endpoint.host] and id_ not in self._ports:
+            own = self._nics.get(endpoint.host, ())
+            return Remote(ip, node=tuple(each for each in own if len(each) == len(ip)))
         return Remote(ip, self.rules.peer(endpoint.name, endpoint.pod_uid) if pods.is_pod(endpoint) else None)
 
     def apply(self, update: Update) -> set[str]:
@@ -80,12 +90,24 @@ class Pods:
         self._put_remotes(
             ip for key in changed.peers for id_ in self._named[key] for ip in self._endpoints[id_].ips
         )
-        for port, interface in self.interfaces.items() if first or changed.pods else ():
-            if first or interface.pod in changed.pods:
-                self._tables.put_interface(port, interface, self.rules)
+        if first or changed.pods:
+            interfaces = {
+                port: each for port, each in self.interfaces.items() if first or each.pod in changed.pods
+            }
+            self._tables.put_interfaces(interfaces, self.rules)
         if first:
             self._tables.put_node(self._node)
+            for host, own in self._nics.items():
+                self.put_host(host, own)
         return changed.pods
+
+    def put_host(self, host: HostId, own: tuple[bytes, ...]) -> None:
+        """Set the addresses by which ipBlocks match a node, in addition to those on the pod network."""
+        if own:
+            self._nics[host] = own
+        else:
+            self._nics.pop(host, None)
+        self._put_remotes(ip for id_ in self._of_nodes[host] for ip in self._endpoints[id_].ips)
 
     def put_endpoint(self, id_: EndpointId, endpoint: Endpoint | None, port: str = "") -> None:
         """Add, change or remove an endpoint of a pod network. ``port`` is its bridge port, if it is local."""
@@ -93,12 +115,14 @@ class Pods:
         if before is not None:
             self._named.remove([before.name], id_)
             self._holders.remove(before.ips, id_)
+            self._of_nodes.remove([before.host] * _is_node(before), id_)
         if former_port and former_port != port:
             self._detached(former_port)
         if endpoint is not None:
             self._endpoints[id_] = endpoint
             self._named.add([endpoint.name], id_)
             self._holders.add(endpoint.ips, id_)
+            self._of_nodes.add([endpoint.host] * _is_node(endpoint), id_)
             if port:
                 self._ports[id_] = port
                 self._attached(port, endpoint)
@@ -120,16 +144,15 @@ class Pods:
             self.interfaces[port] = interface
             self._port_at |= dict.fromkeys(interface.ips, port)
         if self.rules is not None:
-            self._tables.put_interface(port, interface, self.rules)
+            self._tables.put_interfaces({port: interface}, self.rules)
         self.on_interface(port)
 
     def clear(self) -> None:
         """Remove all elements from the nftables sets. This object must not be used afterwards."""
-        for port in self.interfaces:
-            self._tables.put_interface(port, None, Rules())
-        for endpoint in self._endpoints.values():
-            for ip in endpoint.ips:
-                self._tables.put_remote(Remote(ip))
+        self._tables.put_interfaces(dict.fromkeys(self.interfaces), Rules())
+        self._tables.permissions.put_remotes(
+            Remote(ip) for each in self._endpoints.values() for ip in each.ips
+        )
         self._tables.put_node(())
 
     def _attached(self, port: str, endpoint: Endpoint) -> None:
@@ -141,7 +164,7 @@ class Pods:
         # A record that was rebuilt from the kernel has no name, but the container is still the same pod.
         if port in self.interfaces and self.interfaces[port].ips != endpoint.ips:
             self.put_interface(port, None)
-        if endpoint.ifname == names.host(endpoint.network):
+        if _is_node(endpoint):
             self._node.add(port)
             self._put_node()
 
@@ -160,5 +183,9 @@ class Pods:
             self._tables.put_node(self._node)
 
     def _put_remotes(self, ips: Iterable[bytes]) -> None:
-        for ip in {*ips} if self.rules is not None else ():
-            self._tables.put_remote(self.remote(ip))
+        if self.rules is not None:
+            self._tables.permissions.put_remotes(map(self.remote, {*ips}))
+
+
+def _is_node(endpoint: Endpoint) -> bool:
+    return endpoint.ifname == names.host(endpoint.network) and not pods.is_pod(endpoint)

@@ -1,46 +1,16 @@
 """The watcher's entries for this node, and the verdicts that follow from them. No I/O."""
 
-import functools
-import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple, TypeVar
 
-from meshd.kubernetes.protocol import Block, LocalPod, NamedPort, PeerPod, Policy, Port, Rule, Update
-from meshd.plan.elements import PROTOCOLS
+from meshd.kubernetes.blocks import BlockList, block_list
+from meshd.kubernetes.ports import Ports, resolve
+from meshd.kubernetes.protocol import LocalPod, PeerPod, Policy, Port, Rule, Update
 
 T = TypeVar("T")
 
 Direction = Literal["ingress", "egress"]
 DIRECTIONS: tuple[Direction, ...] = ("ingress", "egress")
-PORT_MAX = 65535
-
-
-class Ports(NamedTuple):
-    """An inclusive range of one protocol's ports."""
-
-    protocol: int  # the IP protocol number, or 0 for all protocols
-    first: int = 0
-    last: int = PORT_MAX
-
-    def covers(self, other: "Ports") -> bool:
-        """Return whether this range includes another. A protocol without ports has the port 0."""
-        return self.protocol in (0, other.protocol) and self.first <= other.first and other.last <= self.last
-
-    def overlaps(self, other: "Ports") -> bool:
-        """Return whether two ranges have a port in common."""
-        same_protocol = self.protocol == other.protocol or 0 in (self.protocol, other.protocol)
-        return same_protocol and self.first <= other.last and other.first <= self.last
-
-
-EVERYTHING = Ports(0)
-
-
-class Span(NamedTuple):
-    """An inclusive range of addresses."""
-
-    size: int  # the length of the addresses in bytes
-    first: int
-    last: int
 
 
 class Remote(NamedTuple):
@@ -48,6 +18,35 @@ class Remote(NamedTuple):
 
     ip: bytes
     pod: PeerPod | None = None  # None if it is no pod, or one that no rule refers to
+    node: tuple[bytes, ...] = ()  # if it is a node: the addresses of its NICs, in the family of ``ip``
+
+
+class Permit(NamedTuple):
+    """Those rules of a policy that have the same direction and ports."""
+
+    direction: Direction
+    ports: tuple[Port, ...]
+    groups: frozenset[str]
+    blocks: BlockList
+    names: tuple[str, ...]  # of the named ones among ``ports``
+
+    def selects(self, remote: Remote) -> bool:
+        """Return whether the rules apply to this end of a connection."""
+        if remote.node and self.direction == "ingress":
+            return self.blocks.admits_node(remote.ip, remote.node)
+        return remote.ip in self.blocks or not self.groups.isdisjoint(remote.pod.groups if remote.pod else ())
+
+
+def permits_of(policy: Policy) -> Iterator[Permit]:
+    """Combine a policy's rules, so that one rule for each ipBlock costs no more than one rule for all."""
+    for direction in DIRECTIONS:
+        alike: dict[tuple[Port, ...], list[Rule]] = {}
+        for rule in getattr(policy, direction) or ():
+            alike.setdefault(rule.ports, []).append(rule)
+        for ports, rules in alike.items():
+            groups = frozenset(group for rule in rules for group in rule.groups)
+            blocks = block_list(tuple(block for rule in rules for block in rule.blocks))
+            yield Permit(direction, ports, groups, blocks, tuple(each.name for each in ports if each.name))
 
 
 class Changed(NamedTuple):
@@ -64,11 +63,17 @@ class Rules:
         self.policies: dict[str, Policy] = {}
         self.pods: dict[str, LocalPod] = {}
         self.peers: dict[str, PeerPod] = {}
+        self._permits: dict[str, tuple[Permit, ...]] = {}
 
     def apply(self, update: Update) -> Changed:
         """Take over an update's entries."""
         policies = _merge(self.policies, update.policies, full=update.full)
         pods = _merge(self.pods, update.pods, full=update.full)
+        for key in policies:
+            if key in self.policies:
+                self._permits[key] = (*permits_of(self.policies[key]),)
+            else:
+                del self._permits[key]
         if policies:
             pods |= {key for key, pod in self.pods.items() if not policies.isdisjoint(pod.policies)}
         return Changed(pods, _merge(self.peers, update.peers, full=update.full))
@@ -92,24 +97,25 @@ class Rules:
         peer = self.peers.get(key)
         return peer if peer is not None and uid in ("", peer.uid) else None
 
-    def isolating(self, pod: LocalPod, direction: Direction) -> dict[str, tuple[Rule, ...]]:
-        """Return the policies that isolate a pod in one direction, each with its rules."""
-        found = ((key, getattr(self.policies[key], direction)) for key in sorted(pod.policies))
-        return {key: rules for key, rules in found if rules is not None}
+    def permits(self, policy: str) -> tuple[Permit, ...]:
+        """Return what a policy allows. The result is the same object until the policy changes."""
+        return self._permits.get(policy, ())
+
+    def isolating(self, pod: LocalPod, direction: Direction) -> list[str]:
+        """Return the policies that isolate a pod in one direction."""
+        return [key for key in sorted(pod.policies) if getattr(self.policies[key], direction) is not None]
 
     def permitted(self, pod: LocalPod, direction: Direction, remote: Remote) -> dict[str, list[Ports]]:
         """Return the policies that isolate a pod, each with the ports that it allows for ``remote``."""
-        groups = set(remote.pod.groups if remote.pod else ())
         named = pod.ports if direction == "ingress" else remote.pod.ports if remote.pod else ()
-
-        def selects(rule: Rule) -> bool:
-            return not groups.isdisjoint(rule.groups) or any(
-                in_block(remote.ip, each) for each in rule.blocks
-            )
-
         return {
-            key: [ports for rule in filter(selects, rules) for ports in resolve(rule.ports, named)]
-            for key, rules in self.isolating(pod, direction).items()
+            key: [
+                ports
+                for permit in self.permits(key)
+                if permit.direction == direction and permit.selects(remote)
+                for ports in resolve(permit.ports, named)
+            ]
+            for key in self.isolating(pod, direction)
         }
 
 
@@ -123,45 +129,3 @@ def _merge(entries: dict[str, T], new: Mapping[str, T | None], *, full: bool) ->
         else:
             entries[key] = entry
     return changed
-
-
-def resolve(ports: tuple[Port, ...], named: Iterable[NamedPort]) -> Iterator[Ports]:
-    """Yield the ports that a rule allows at a server with the ``named`` ports."""
-    if not ports:
-        yield EVERYTHING
-    for port in ports:
-        protocol = PROTOCOLS[port.protocol.lower()]
-        if port.name:
-            numbers = (
-                each.number for each in named if (each.name, each.protocol) == (port.name, port.protocol)
-            )
-            yield from (Ports(protocol, number, number) for number in numbers if number)
-        elif port.first:
-            yield Ports(protocol, port.first, max(port.first, port.last))
-        else:
-            yield Ports(protocol)
-
-
-@functools.lru_cache(maxsize=4096)
-def spans(block: Block) -> tuple[Span, ...]:
-    """Return the addresses of an ipBlock, without its exceptions. A malformed block has none."""
-    try:
-        whole, *holes = map(_span, (block.cidr, *block.exceptions))
-    except ValueError:
-        return ()
-    found, start = [], whole.first
-    for hole in sorted(each for each in holes if each.size == whole.size):
-        found.append(Span(whole.size, start, min(hole.first - 1, whole.last)))
-        start = max(start, hole.last + 1)
-    return tuple(each for each in (*found, whole._replace(first=start)) if each.first <= each.last)
-
-
-def _span(cidr: str) -> Span:
-    network = ipaddress.ip_network(cidr, strict=False)
-    return Span(network.max_prefixlen // 8, int(network.network_address), int(network.broadcast_address))
-
-
-def in_block(ip: bytes, block: Block) -> bool:
-    """Return whether an ipBlock matches a packed address."""
-    number = int.from_bytes(ip)
-    return any(each.size == len(ip) and each.first <= number <= each.last for each in spans(block))

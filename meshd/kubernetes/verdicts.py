@@ -11,12 +11,12 @@ import trio
 
 from meshd.errors import Unavailable
 from meshd.hosts import queries
+from meshd.kubernetes import blocks
 from meshd.kubernetes.chains import SETS, WAYS
 from meshd.kubernetes.enforcer import PodEnforcer
 from meshd.kubernetes.pods import Pods
-from meshd.kubernetes.protocol import Block
-from meshd.kubernetes.ranges import merged
-from meshd.kubernetes.rules import DIRECTIONS, EVERYTHING, Direction, Ports, spans
+from meshd.kubernetes.ports import EVERYTHING, Ports, merged
+from meshd.kubernetes.rules import DIRECTIONS, Direction, Remote
 from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
 from meshd.plan.elements import Element, Usage, key_fields
 from meshd.plan.rulesets import Ruleset
@@ -42,6 +42,7 @@ class Side(msgspec.Struct, frozen=True):
     pods: list[str]  # the addresses of the node's pods
     remotes: list[str]  # the addresses or CIDRs at the other end
     ports: selectors.Ports
+    masqueraded: bool = False  # a node's address stands for the clients of its NodePorts, not for the node
 
 
 class SideVerdict(msgspec.Struct, frozen=True):
@@ -144,9 +145,12 @@ class Verdicts:
         if self._enforcer.pods is None or not (own.ip and other.ip):
             return None
         ports = selectors.Ports(flow.protocol, flow.port, flow.port)
-        side = Side(flow.direction, [text_ip(own.ip)], [text_ip(other.ip)], ports)
-        verdict = next(_verdicts(self._enforcer.pods, side), None)
-        return None if verdict is None or verdict.allowed else verdict.policies
+        masqueraded = flow.direction == "ingress" and not any(other.ip)
+        others = self._enforcer.pods.other_nodes() if masqueraded else [other.ip]
+        side = Side(flow.direction, [text_ip(own.ip)], [*map(text_ip, others)], ports, masqueraded)
+        return next(
+            (each.policies for each in _verdicts(self._enforcer.pods, side) if not each.allowed), None
+        )
 
     def has_ended(self, flow: history.Flow) -> bool:
         """Return whether a pod at one end of a flow is gone."""
@@ -215,14 +219,16 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
         if (interface := pods.interfaces.get(pods.port_at(ip))) is None or pods.rules is None:
             continue
         pod, judged = pods.entry(interface), set[object]()
-        isolating = pods.rules.isolating(pod, side.direction) if pod else {}
+        isolating = pods.rules.isolating(pod, side.direction) if pod else []
         if pod and not isolating:
             continue
-        blocks = {block for rules in isolating.values() for rule in rules for block in rule.blocks}
+        permits = (each for key in isolating for each in pods.rules.permits(key))
+        lists = {each.blocks for each in permits if each.direction == side.direction and each.blocks.edges}
         asked = _asked(side.ports, len(ip))
-        for other in (each for cidr in side.remotes for each in _samples(cidr, blocks, len(ip))):
-            remote = pods.remote(other)
-            kind = remote if blocks else remote.pod and (remote.pod.groups, remote.pod.ports)
+        for other in (each for cidr in side.remotes for each in _samples(cidr, lists, len(ip))):
+            remote = Remote(other) if side.masqueraded else pods.remote(other)
+            within = frozenset(each for each in lists if other in each)
+            kind = within, remote.node, remote.pod and (remote.pod.groups, remote.pod.ports)
             if other == ip or (side.direction == "ingress" and pods.is_node(other)) or kind in judged:
                 continue
             judged.add(kind)
@@ -242,21 +248,10 @@ def _asked(ports: selectors.Ports, size: int) -> Ports:
     return Ports(ports.protocol_number(4 if size == 4 else 6), ports.first, ports.last)
 
 
-def _samples(cidr: str, blocks: set[Block], size: int) -> list[bytes]:
-    """Return a CIDR's first address, and those within it at which one of ``blocks`` begins or has ended."""
-    if "/" not in cidr:
-        ip = ipaddress.ip_address(cidr).packed
-        return [ip] * (len(ip) == size)
-    edges = {
-        edge
-        for block in blocks
-        for each in spans(block)
-        if each.size == size
-        for edge in (each.first, each.last + 1)
-    }
-    return [
-        edge.to_bytes(size)
-        for whole in spans(Block(cidr))
-        for edge in sorted({whole.first, *edges})
-        if whole.size == size and whole.first <= edge <= whole.last
-    ]
+def _samples(cidr: str, lists: set[blocks.BlockList], size: int) -> list[bytes]:
+    """Return a CIDR's first address, and those within it at which an ipBlock begins or has ended."""
+    first, end = blocks.span(cidr)
+    if len(blocks.packed(first)) != size:
+        return []
+    edges = {edge for each in lists if "/" in cidr for edge in each.edges if first < edge < end}
+    return [*map(blocks.packed, (first, *sorted(edges)))]

@@ -14,8 +14,8 @@ services/rules.py does the same for services. Two kinds of connections are left 
 * those from another program's bridge, because Docker 28 drops replies to its containers' own addresses.
 
 ``masqueraded``: a client that is masqueraded anyway has an address that the policy's selector ``host``
-matches. Its packets get a TTL by which the policy recognises them, also on another host. On a pod network,
-policy/kubeproxy.py has set the TTL already.
+matches. Its packets get a TTL by which the policy recognises them, also on another host, and NetworkPolicy
+does too. A pod's call to itself keeps the TTL that policy/kubeproxy.py has set.
 
 ``unvouch``, ``no_own_call``: the policy trusts the mark and the TTL by which policy/kubeproxy.py vouches for
 a reply and for a pod's call to itself. Neither another program's mark nor a host process may imitate them.
@@ -75,7 +75,8 @@ RULES = f"""\
 	chain m_masqueraded {{
 		ct direction reply return
 		oifname != @m_bridges return
-		oifname @m_nodes ct status dnat return
+		oifname @m_nodes ct status dnat ip ttl {OWN_CALL_TTL} return
+		oifname @m_nodes ct status dnat ip6 hoplimit {OWN_CALL_TTL} return
 		fib saddr type != local return
 		ip ttl set {MASQUERADED_TTL}
 		ip6 hoplimit set {MASQUERADED_TTL}

@@ -20,6 +20,7 @@ SUPPORTED: tuple[str, ...] = (
     "lan-address",  # holds and hands over services' LAN addresses
     "locks",  # can be the arbiter of cluster-wide locks (runtime/clusterlock.py)
     "nat",  # follows hosts behind NAT, and uses and offers relays (node/routes.py)
+    "node-calls",  # marks the clients that it masquerades into a pod network (plan/clientaddress.py)
     "pod-policy",  # answers queries about Kubernetes NetworkPolicy, whether or not it enforces that
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread

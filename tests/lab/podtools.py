@@ -64,6 +64,7 @@ def own_ips(host, network="pods"):
 
 def settle(lab):
     for host in lab.hosts:
+        host.wait_network("pods")
         wait_for(f"{host.name} has an address", SETTLE_S, lambda host=host: own_ips(host))
     wait_for("the hosts agree", SETTLE_S, lambda: len({host.status()["digest"] for host in lab.hosts}) == 1)
     for host in lab.hosts:

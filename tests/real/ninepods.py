@@ -66,7 +66,7 @@ class NinePods:
         endpoints = {each["name"]: each for each in cluster.control.get("endpoints")}
         for node in cluster.nodes:  # a node reaches pods from its own address on the pod network
             ips = [each.partition("/")[0] for each in endpoints[node.name]["ips"]]
-            places[Party(node.name, ips, node.name)] = f"/run/netns/{node.ns}"
+            places[Party(node.name, ips, node.name, lan_ips=[*addresses(node)])] = f"/run/netns/{node.ns}"
         self.places = places  # each party's network namespace
         self.parties = list(places)
         self.probes = sorted(self._probes(), key=lambda probe: self.parties.index(probe.client))

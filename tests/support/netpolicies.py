@@ -38,6 +38,7 @@ class Party:
     namespace: str = ""
     labels: dict[str, str] = field(default_factory=dict)
     ports: dict[str, tuple[str, int]] = field(default_factory=dict)
+    lan_ips: list[str] = field(default_factory=list)  # of a node, whose ``ips`` are on the pod network
 
     def __repr__(self):
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
@@ -89,9 +90,13 @@ class Model:
 
     def _is_peer(self, peer, own_namespace, other, family):
         if "ipBlock" in peer:
-            address, block = ip_address(other.ips[family]), peer["ipBlock"]
-            excepted = any(address in ip_network(each) for each in block.get("except", []))
-            return address in ip_network(block["cidr"]) and not excepted
+            block, own = peer["ipBlock"], other.lan_ips[family : family + 1]
+            holes = [*map(ip_network, block.get("except", []))]
+            return any(
+                ip_address(ip) in ip_network(block["cidr"])
+                and not any(ip_address(each) in hole for each in (ip, *own) for hole in holes)
+                for ip in (other.ips[family], *own)
+            )
         if not other.namespace or not _selects(peer.get("podSelector", {}), other.labels):
             return False
         if "namespaceSelector" in peer:
@@ -155,7 +160,7 @@ class Generator:
 
     def __init__(self, seed, parties):
         self._random = Random(seed)
-        self._addresses = [ip_address(ip) for party in parties for ip in party.ips]
+        self._addresses = [ip_address(ip) for party in parties for ip in party.ips + party.lan_ips]
 
     def policies(self):
         """Return one to six policies. Names recur, so the next set updates some and deletes others."""

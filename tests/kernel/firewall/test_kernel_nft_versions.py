@@ -11,6 +11,7 @@ from meshd.kernel.firewall import nftelements
 from meshd.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.kubernetes.tables import PodTables
 from meshd.monitor import frames
 from meshd.plan import clamp
 from meshd.plan.elements import FIELDS, SETS, Element, encode
@@ -27,6 +28,7 @@ TEXT = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS)
 RULESETS = (
     POLICY,
+    PodTables(),
     rules.services(bytes(16)),
     rules.published(),
     Redirect(),

@@ -18,9 +18,8 @@ def test_the_tables_load_with_their_elements_and_again_from_their_listing():
     ports = Port("SCTP", 200, 1100), Port("UDP")
     allowed = Rule(("a",), ANYWHERE, ports), Rule(("a",), (Block("192.0.2.0/24", ("192.0.2.7/32",)),))
     rules.apply(Update(True, {"x": Policy(allowed, allowed[:1])}, {"p": LocalPod("1", policies=("x",))}))
-    tables.put_interface("mh1", Interface("p", "1", bytes(16), bytes(6), ips), rules)
-    for ip in ips:
-        tables.put_remote(Remote(ip, PeerPod("1", ("a",))))
+    tables.put_interfaces({"mh1": Interface("p", "1", bytes(16), bytes(6), ips)}, rules)
+    tables.permissions.put_remotes(Remote(ip, PeerPod("1", ("a",))) for ip in ips)
     script = firewall.script(tables.text("pods"), tables.wanted(), "pods", tables.sets)
     script += Ruleset("policy", chains.SETS, chains.CHAINS).text("own")
     script += Ruleset("proxy", kubeproxy.SETS, kubeproxy.CHAINS).text("proxied")
@@ -29,4 +28,4 @@ def test_the_tables_load_with_their_elements_and_again_from_their_listing():
         ["unshare", "--net", "sh", "-c", twice], input=script, text=True, capture_output=True
     )
     assert not done.stderr
-    assert "10.0.0.2 . 192.0.2.8-192.0.2.255" in done.stdout
+    assert "192.0.2.8-192.0.2.255 : " in done.stdout

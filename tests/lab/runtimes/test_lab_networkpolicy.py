@@ -91,6 +91,10 @@ def endpoint(host, pod):
     return next(each for each in host.get("endpoints") if each["name"] == f"{pod}.shop.pod")
 
 
+def denied_callers(host):
+    return {each["from"] for each in host.get("policy", "denied")["flows"]}
+
+
 def api(host):
     return Client(str(host.socket))
 
@@ -192,6 +196,41 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
     assert passes(far.ns, own_ips(two)[family], two.ns)
 
 
+@pytest.mark.parametrize("family", long_except([0, 1], 0))
+def test_a_nodes_own_address_admits_that_node_but_not_its_pods_or_its_node_ports_clients(site, family):
+    one, far, client = site.lab.hosts[0], site.pods["far"], site.pods["client"]
+    own = wires.address(one.number, 6 if family else 4)
+    site.enforce(far=Policy(only(blocks=(Block(own),), ports=(Port("TCP", name="web"),))))
+    assert passes(one.ns, far.ips[family], far.ns)
+    assert passes(one.ns, far.service_ips[family], far.ns)
+    assert passes(one.ns, own, far.ns, via=NODE_PORT)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(one.ns, far.ips[family], far.ns, kind=UDP, wait_s=QUIET_S)
+        assert not site.reaches("client", "far", family, wait_s=QUIET_S)
+        for caller in (site.lab.lan, client.ns):
+            assert not passes(caller, own, far.ns, via=NODE_PORT, wait_s=QUIET_S)
+    assert "outside" in denied_callers(one)
+    site.enforce(far=Policy(only(blocks=(Block(ANYWHERE[family].cidr, (own,)),))))
+    assert passes(site.lab.lan, own, far.ns, via=NODE_PORT)
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not passes(one.ns, far.ips[family], far.ns, wait_s=QUIET_S)
+    site.enforce(far=Policy(only(blocks=ANYWHERE)))
+    assert "outside" not in denied_callers(one)
+
+
+@pytest.mark.long
+def test_an_ipblock_follows_the_addresses_that_a_node_gains_and_loses(site):
+    def reaches():
+        return passes(one.ns, far.ips[0], far.ns, kind=UDP, wait_s=QUIET_S)
+
+    one, far = site.lab.hosts[0], site.pods["far"]
+    site.enforce(far=Policy(only(blocks=(Block("172.30.0.0/24"),))))
+    one.run("ip", "address", "add", "172.30.0.1/24", "dev", "eth0")
+    wait_for("the node is admitted", ALARM_S, reaches)
+    one.run("ip", "address", "del", "172.30.0.1/24", "dev", "eth0")
+    wait_for("the node is denied", ALARM_S, lambda: not reaches())
+
+
 @pytest.mark.long
 def test_link_local_addresses_do_not_get_around_a_policy(site):
     def reaches(**wait):
@@ -222,8 +261,13 @@ def test_dns_queries_to_meshd_need_a_rule_too(site):
     site.enforce(client=CLOSED)
     with promise("NetworkPolicy lets no forbidden packet through"):
         assert not answered()
-    site.enforce(client=Policy((), only(blocks=ANYWHERE, ports=(Port("UDP", 53, 53),))))
-    wait_for("an answer arrives", SETTLE_S, answered)
+    server = (Block(NAME_SERVERS[0]),)
+    site.enforce(client=Policy((), only(blocks=server, ports=(Port("UDP", 54, 65535), Port("TCP")))))
+    with promise("NetworkPolicy lets no forbidden packet through"):
+        assert not answered()
+    for blocks, ports in ((ANYWHERE, (Port("UDP", 53, 53),)), (server, (Port("UDP"),)), (server, ())):
+        site.enforce(client=Policy((), only(blocks=blocks, ports=ports)))
+        wait_for("an answer arrives", SETTLE_S, answered)
 
 
 @pytest.mark.long

@@ -140,6 +140,10 @@ ITEMS: dict[str, Item] = {
         Kind.HOST, b"\xad" * 16, Version(0, 1_790_000_000_002, b"\xad" * 16),
         HostFacts("host6", bytes((10, 0, 0, 6)), 4789, 1500, addresses=(bytes((192, 0, 2, 6)),)),
     ),
+    "host-nic-addresses": Item(
+        Kind.HOST, b"\xae" * 16, Version(0, 1_790_000_000_002, b"\xae" * 16),
+        HostFacts("host7", bytes((10, 0, 0, 7)), 4789, 1500, nic_addresses=(bytes((10, 1, 0, 7)),)),
+    ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
     "network-merged": Item(Kind.NETWORK, b"m" * 16, Version(0, 5, A), Removed("green", into=A), dead=True),

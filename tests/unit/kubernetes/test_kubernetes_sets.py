@@ -6,8 +6,9 @@ import random
 
 import pytest
 
-from meshd.kubernetes.chains import SETS, WAYS
+from meshd.kubernetes.chains import WAYS
 from meshd.kubernetes.pods import Pods
+from meshd.kubernetes.ports import Ports
 from meshd.kubernetes.protocol import (
     ANYWHERE,
     Block,
@@ -19,10 +20,10 @@ from meshd.kubernetes.protocol import (
     Rule,
     Update,
 )
-from meshd.kubernetes.rules import Ports
 from meshd.kubernetes.tables import PodTables
 from meshd.model import Endpoint
-from meshd.plan.elements import PROTOCOLS, for_ip, key_fields
+from meshd.plan import names
+from meshd.plan.elements import PROTOCOLS, for_ip
 from tests.lab.labtools import long_except
 
 NETWORK, HOST = b"n" * 16, b"h" * 16
@@ -40,10 +41,10 @@ def key(number):
 
 
 class Node:
-    """Pod N has the address N. The first LOCAL pods run on this node."""
+    """Pod N has the address N. The first ``local`` pods run on this node."""
 
-    def __init__(self, count=PODS):
-        self.tables = PodTables()
+    def __init__(self, count=PODS, local=LOCAL):
+        self.tables, self.local = PodTables(), local
         self.pods = Pods(self.tables)
         for number in range(count):
             self.attach(number)
@@ -51,41 +52,35 @@ class Node:
     def attach(self, number, uid="uid", address=None):
         ips = addresses(number if address is None else address)
         endpoint = Endpoint(NETWORK, HOST, key(number), number, ips, bytes(6), "eth0", pod_uid=uid)
-        self.pods.put_endpoint(number.to_bytes(16), endpoint, f"mh{number}" * (number < LOCAL))
+        self.pods.put_endpoint(number.to_bytes(16), endpoint, f"mh{number}" * (number < self.local))
 
     def detach(self, number):
         self.pods.put_endpoint(number.to_bytes(16), None)
 
     def lookup(self):
         """Return a function that makes the lookups of the chains ``in`` and ``out``."""
-        tables, wanted, ranges = self.tables, self.tables.wanted(), {}
-        for each in wanted:
-            if SETS[each.set].interval:
-                last = each._replace(key=each.key[len(each.key) // 2 :])
-                ranges.setdefault(each.set, []).append((key_fields(each, SETS), key_fields(last, SETS)))
+        key, wanted = self.tables.key, self.tables.wanted()
+
+        def range_class(ip):
+            ranges = (each for each in wanted if each.set == for_ip("ranges", ip))
+            found = [wanted[each] for each in ranges if each.key[: len(ip)] <= ip <= each.key[len(ip) :]]
+            assert len(found) < 2, "the kernel refuses ranges that overlap"
+            return found and found[0]
 
         def passes(direction, own, other, protocol, port):
-            def name(kind):
-                return for_ip(f"{kind}_{WAYS[direction]}", own)
+            def audience(peers):
+                pieces = [("ports", port), ("blocks", port >> 8), ("protocols",)]
+                keys = [key(f"{kind}_{way}", peers, NUMBERS[protocol], *n) for kind, *n in pieces]
+                return next(filter(None, map(wanted.get, [*keys, key(f"all_{way}", peers)])), peers)
 
-            def within(kind, *fields):
-                rows = ranges.get(name(kind), ())
-                found = sum(
-                    all(a <= x <= b for a, x, b in zip(lo, fields, hi, strict=True)) for lo, hi in rows
-                )
-                assert found < 2, "the kernel refuses ranges that overlap"
-                return found
-
-            peers = wanted.get(tables.key(for_ip("who", other), other), bytes(4))
-            pieces = [("ports", port), ("ports", 0), ("blocks", port & 0xFF00)]
-            return bool(
-                tables.key(name("isolated"), own) not in wanted
-                or tables.key(name("all"), own, peers) in wanted
-                or any(
-                    tables.key(name(kind), own, peers, NUMBERS[protocol], n) in wanted for kind, n in pieces
-                )
-                or within("ranges_all", own, other)
-                or within(f"ranges_{protocol.lower()}", own, other, port.to_bytes(2))
+            way = WAYS[direction]
+            classes = (
+                wanted.get(key(for_ip("who", other), other)),
+                wanted.get(key("anywhere", 2 if len(other) == 4 else 10)),
+                (way == "in" and wanted.get(key(for_ip("nodes", other), other))) or range_class(other),
+            )
+            return key(for_ip(f"isolated_{way}", own), own) not in wanted or any(
+                key(for_ip("allowed", own), own, audience(each)) in wanted for each in classes if each
             )
 
         return passes
@@ -154,7 +149,7 @@ def random_update(rng, share):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", long_except(range(3), 0))
+@pytest.mark.parametrize("number", long_except(range(10), 0))
 def test_the_sets_and_the_explanations_follow_the_specification_through_random_changes(number):
     rng, node = random.Random(number), Node()
     for share in (1, *[0.3] * 12):
@@ -169,6 +164,9 @@ def test_the_sets_and_the_explanations_follow_the_specification_through_random_c
                 asked = Ports(NUMBERS[protocol], port, port)
                 covered = any(each.covers(asked) for each in itertools.chain(*permitted.values()))
                 assert (covered or not permitted) == expected
+    restarted = Node()
+    restarted.pods.apply(rules.snapshot())
+    assert restarted.tables.wanted() == node.tables.wanted()
     node.pods.clear()
     assert not node.tables.wanted()
 
@@ -216,6 +214,72 @@ def test_one_pods_change_is_one_element_for_each_address_however_many_pods_there
     node.tables.take_changes()
     node.pods.apply(Update(peers={key(77): None}))
     assert sorted(each.set for each in node.tables.take_changes()) == ["who4", "who6"]
+
+
+RANGES = tuple(Block(f"11.{number}.0.0/24") for number in range(200))
+TEN_PORTS = tuple(Port("TCP", port, port) for port in range(80, 100, 2))
+SHAPES = {
+    "one rule": lambda blocks: (Rule((), blocks, TEN_PORTS),),
+    "a rule for each range": lambda blocks: tuple(Rule((), (each,), TEN_PORTS) for each in blocks),
+    "exceptions": lambda blocks: (Rule((), (Block("0.0.0.0/0", tuple(b.cidr for b in blocks)),), TEN_PORTS),),
+    "a port for each range": lambda blocks: tuple(
+        Rule((), (each,), (Port("TCP", port, port),)) for port, each in enumerate(blocks, 1)
+    ),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_ranges_pods_and_ports_do_not_multiply_and_one_change_leaves_the_other_ranges_alone(shape):
+    node = Node(20, local=20)
+    pods = {key(n): LocalPod("uid", policies=("x", f"own{n}")) for n in range(20)}
+    own = {f"own{n}": Policy((Rule((), ANYWHERE, (Port("UDP", n + 1, n + 1),)),)) for n in range(20)}
+    node.pods.apply(Update(True, {"x": Policy(SHAPES[shape](RANGES)), **own}, pods))
+    assert len(node.tables.take_changes()) < 2 * len(RANGES) + 15 * len(pods)
+    node.pods.apply(Update(policies={"x": Policy(SHAPES[shape](RANGES[:-1]))}))
+    assert 0 < len(node.tables.take_changes()) <= 3
+    node.detach(3)
+    assert len(node.tables.take_changes()) < 15
+
+
+@pytest.mark.parametrize(
+    ("blocks", "admitted"),
+    [
+        ([Block("192.0.2.7/32")], True),
+        ([Block("172.16.0.0/12")], True),
+        ([Block("10.244.0.99/32")], True),
+        ([Block("0.0.0.0/0", ("10.244.0.0/16",))], True),
+        ([Block("0.0.0.0/0", ("192.0.2.0/24",)), Block("172.16.0.7/32")], True),
+        ([Block("0.0.0.0/0", ("192.0.2.0/24",))], False),
+        ([Block("192.0.2.0/24", ("192.0.2.7/32",))], False),
+        ([Block("10.244.0.0/16", ("10.244.0.99/32",))], False),
+        ([Block("192.0.2.8/32"), Block("2001:db8::/32")], False),
+    ],
+)
+@pytest.mark.parametrize("rules_first", [False, True])
+def test_an_ipblock_admits_a_node_by_any_of_its_addresses_unless_it_excepts_a_nic(
+    blocks, admitted, rules_first
+):
+    node, own = (
+        Node(),
+        [ipaddress.ip_address(each).packed for each in ("192.0.2.7", "172.16.0.7", "2001:db8::7")],
+    )
+    pod, endpoint = (
+        LocalPod("uid", policies=("x",)),
+        Endpoint(NETWORK, HOST, "node", 99, addresses(99), bytes(6), names.host(NETWORK)),
+    )
+    steps = [
+        lambda: node.pods.apply(Update(True, {"x": Policy((Rule((), (*blocks,)),))}, {key(0): pod})),
+        lambda: node.pods.put_endpoint(b"e" * 16, endpoint),
+        lambda: node.pods.put_host(HOST, (*own,)),
+    ]
+    for step in steps if rules_first else reversed(steps):
+        step()
+    assert node.admits(99) == admitted
+    assert (
+        bool(node.pods.rules.permitted(pod, "ingress", node.pods.remote(addresses(99)[0]))["x"]) == admitted
+    )
+    node.pods.apply(Update(pods={key(n): LocalPod("uid") for n in range(LOCAL)}))
+    assert not node.tables.wanted()
 
 
 def test_the_kernel_is_left_alone_until_the_first_update():
