@@ -57,9 +57,9 @@ class BlockList:
     def __contains__(self, ip: bytes) -> bool:
         return _within(self.edges, number(ip))
 
-    def spans(self) -> Iterator[Span]:
-        """Yield the matching ranges, in order."""
-        return _spans(self.edges)
+    def ranges(self) -> Iterator[Span]:
+        """Yield the matching ranges that are less than a whole address family, in order."""
+        return (each for each in _spans(self.edges) if each not in FAMILIES.values())
 
     def covers(self, version: int) -> bool:
         """Return whether all addresses of an IP version match."""
@@ -94,9 +94,8 @@ def disjoint(lists: Iterable[BlockList]) -> Iterator[tuple[Span, frozenset[Block
     """Yield ranges that do not overlap, each with the lists that match it. Whole families are left out."""
     toggled: dict[int, list[BlockList]] = defaultdict(list)
     for blocks in {*lists}:
-        for each in blocks.spans():
-            for edge in () if each in FAMILIES.values() else each:
-                toggled[edge].append(blocks)
+        for edge in itertools.chain.from_iterable(blocks.ranges()):
+            toggled[edge].append(blocks)
     matching = frozenset[BlockList]()
     for first, end in itertools.pairwise(sorted(toggled)):
         if matching := matching.symmetric_difference(toggled[first]):

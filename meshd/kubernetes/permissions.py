@@ -163,9 +163,10 @@ class Permissions:
         naming = {
             key: each.blocks for key, each in permits.items() if each.direction == "egress" and each.names
         }
-        new_lists, new_naming = lists != self._blocks, naming != self._naming
+        new_lists, new_naming = lists.items() ^ self._blocks.items(), naming != self._naming
         self._blocks, self._naming = lists, naming
-        if new_lists:
+        self._put_anywhere()
+        if any(any(each.ranges()) for _, each in new_lists):
             self._put_ranges()
         for remote in self._remotes.values() if new_lists or new_naming else ():
             if new_lists if remote.node else new_naming:
@@ -182,10 +183,14 @@ class Permissions:
                 classes[lists] = frozenset(permit for each in lists for permit in users[each])
             low, high = blocks.packed(first), blocks.packed(end - 1)
             found[key(for_ip("ranges", low), (low, high))] = classes[lists]
+        self._assign("ranges", found)
+
+    def _put_anywhere(self) -> None:
+        found: dict[Element, _Class] = {}
         for version, family in _NFPROTO.items():
             if covering := frozenset(permit for permit, each in self._blocks.items() if each.covers(version)):
-                found[key("anywhere", family)] = covering
-        self._assign("ranges", found)
+                found[self._ruleset.key("anywhere", family)] = covering
+        self._assign("anywhere", found)
 
     def _classify(self, remote: Remote) -> None:
         """Put an address into its class. Only the first and last member of a class change other elements."""

@@ -116,6 +116,24 @@ def test_a_node_has_no_routing_rule_that_would_slow_its_route_lookups_down(lab3,
     assert str(NAME_TABLE) not in lab3.hosts[0].run("ip", "rule").stdout
 
 
+def test_a_node_has_its_addresses_again_after_a_power_cut(lab3, pods, tmp_path):
+    node, far, boot_id = lab3.hosts[2], pods["far"], tmp_path / "boot_id"
+    before = own_ips(node)
+    node.kill()
+    node.run(
+        "sh", "-c", "for each in $(ip -br link | grep -o '^m[^ @]*'); do ip link del $each || true; done"
+    )
+    boot_id.write_text("99999999-8888-7777-6666-555555555555\n")
+    boot_id.chmod(0o644)
+    lab3.mounts[boot_id] = Path("/proc/sys/kernel/random/boot_id")
+    try:
+        node.start()
+    finally:
+        del lab3.mounts[boot_id]
+    settle(lab3)
+    assert [source_seen(node.ns, ip, far) for ip in far.ips] == before
+
+
 def test_services_work_while_meshd_is_down_and_a_node_that_lost_its_state_keeps_its_address(lab3, pods):
     third, far = lab3.hosts[2], pods["far"]
     before = own_ips(third)

@@ -21,7 +21,7 @@ from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, NamedPort, Peer
 from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
 from tests.lab.cnitools import CniError, Runtime
-from tests.lab.labtools import long_except, lose_state
+from tests.lab.labtools import long_except, lose_state, released_package
 from tests.lab.podtools import (
     NODE_PORT,
     PORT,
@@ -229,6 +229,27 @@ def test_an_ipblock_follows_the_addresses_that_a_node_gains_and_loses(site):
     wait_for("the node is admitted", ALARM_S, reaches)
     one.run("ip", "address", "del", "172.30.0.1/24", "dev", "eth0")
     wait_for("the node is denied", ALARM_S, lambda: not reaches())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [0, 1], ids=["the caller's node", "the pod's node"])
+def test_rules_hold_through_a_rollback_in_which_a_nodes_own_address_admits_nothing(site, number):
+    def node_reaches():
+        return passes(one.ns, far.ips[0], far.ns, kind=UDP, wait_s=QUIET_S)
+
+    one, host, far = site.lab.hosts[0], site.lab.hosts[number], site.pods["far"]
+    own = wires.address(one.number)
+    site.enforce(far=Policy(only(blocks=(Block(own), Block(site.pods["client"].ips[0])))))
+    with released_package(site.lab, "ffeedbf2") as older:
+        for package in (older, None):
+            host.stop()
+            host.start(package)
+            settle(site.lab)
+            assert site.reaches("client", "far")
+            wait_for("the node's verdict", SETTLE_S, lambda old=package: node_reaches() == (not old))
+            with promise("NetworkPolicy lets no forbidden packet through"):
+                assert not site.reaches("near", "far", wait_s=QUIET_S)
+                assert not passes(site.lab.lan, own, far.ns, via=NODE_PORT, wait_s=QUIET_S)
 
 
 @pytest.mark.long
