@@ -67,6 +67,7 @@ class Directory:
         self._cached_bytes = 0
         self._services: ServiceNames | None = None
         self._broken: Set[tuple[HostId, bool]] = frozenset()
+        self._off: Set[HostId] = frozenset()
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
         self.askers: set[str] = set()  # the addresses of the clients that have sent a query
@@ -87,6 +88,11 @@ class Directory:
     def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
         """Set the broken data paths, as (host, whether encrypted), so that answers prefer other replicas."""
         self._broken = paths
+        self.forget()
+
+    def set_off(self, hosts: Set[HostId]) -> None:
+        """Set the hosts that have shut down, which answers treat like failed ones."""
+        self._off = frozenset(hosts)
         self.forget()
 
     def forget(self) -> None:
@@ -193,7 +199,7 @@ class Directory:
         tables = self._tables
         if self._zone is None:
             failed = {member.id for member in tables.members.values() if member.state == State.FAILED}
-            static, reach = self._static_names, Reach(failed, self._broken)
+            static, reach = self._static_names, Reach(failed | self._off, self._broken)
             self._zone = Zone(self._names, tables.endpoints, tables.networks, static, reach, self._services)
         return self._zone
 

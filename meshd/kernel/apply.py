@@ -43,6 +43,7 @@ from meshd.plan.changes.ops import (
 from meshd.plan.changes.stale_flows import (
     after_element_changes,
     after_table_recreation,
+    bridges,
     is_forwarded,
     unpublished_udp_ports,
 )
@@ -169,16 +170,20 @@ class Applier:
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         have = self._firewall.elements
         gone = {} if puts else {op.key: have.get(op.key, b"") for op in ops}
-        ports = unpublished_udp_ports({of: value for of, value in gone.items() if of in have})
+        # A saved ruleset brings back the elements of former endpoints, whose addresses may be in use again.
+        ended = {of: value for of, value in gone.items() if of not in self._firewall.foreign}
+        ports = unpublished_udp_ports({of: value for of, value in ended.items() if of in have})
         self._firewall.change(puts, gone)
-        self._conntrack.forget(after_element_changes(puts, gone, self._firewall.elements), self._local)
+        self._conntrack.forget(after_element_changes(puts, ended, self._firewall.elements), self._local)
         if ports:
             self._conntrack.forget_udp({port for port, *_ in ports}, functools.partial(is_forwarded, ports))
 
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)
         if self._firewall.set(op.text, whole):
-            self._conntrack.forget(after_table_recreation(whole), self._local)
+            ours = {*self._links.indices(bridges(whole), set()).values()}
+            subnets = {(at.ip, at.prefix) for at in addresses.read(self._netlink) if at.ifindex in ours}
+            self._conntrack.forget(after_table_recreation(whole, sorted(subnets)), self._local)
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
         """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""

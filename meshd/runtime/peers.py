@@ -27,6 +27,13 @@ class Peers:
         """Return the address of a host's gossip port, or None if it is not known."""
         return self.gossip.node.address_of(host)
 
+    async def is_running(self, host: HostId) -> bool:
+        """Return whether a host's machine answers, with or without its daemon."""
+        if (address := self.address_of(host)) is None:
+            return False
+        async with self.query_streams:
+            return await self.streams.knock(host, address)
+
     def send(self, to: HostId, messages: Sequence[Message]) -> None:
         """Send messages to one host, in this order."""
         self.gossip.node.send(to, *messages, now=self.gossip.now())

@@ -8,6 +8,7 @@ When two hosts' states differ, both may open a sync, although one sync repairs b
 sync opened by the host with the lower id continues.
 """
 
+import errno
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
@@ -31,6 +32,7 @@ from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
 
+KNOCK_S = 1.5  # long enough for one retransmission of the SYN
 STREAM_CONNECT_S = 3.0  # timeout for connecting, for the handshake, and for a whole TCP probe
 REPLIES_MAX = 1000  # the most Reply messages accepted for one query, 60 MB in total
 # A sync yields to the event loop after this many records. Processing them, with all effects, takes 3 ms.
@@ -302,6 +304,21 @@ class Streams:
             async with self._open(peer, address) as conversation:
                 await conversation.send([Done()])
                 await anext(conversation, None)
+
+    async def knock(self, peer: HostId, address: Address) -> bool:
+        """Return whether ``peer``'s machine may be running. Without a daemon, its kernel refuses the port."""
+        try:
+            with trio.fail_after(KNOCK_S):
+                here, address = self._ends(peer, address)
+                family = trio.socket.AF_INET6 if ":" in here else trio.socket.AF_INET
+                with trio.socket.socket(family) as sock:
+                    await sock.bind((here, 0))
+                    await sock.connect((address.host, address.port))
+        except trio.TooSlowError:
+            return False
+        except OSError as error:
+            return error.errno not in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+        return True
 
     async def query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         """Send ``peer`` a query on behalf of an operator, and return the replies.

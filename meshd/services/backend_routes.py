@@ -29,7 +29,7 @@ async def _undrain_endpoint(
 
 
 async def _count_connections(cluster: Cluster, service_table: ServiceTable, call: Call) -> drain.Connections:
-    """Count the open TCP connections that reach an endpoint through a service or a published port."""
+    """Count the connections and UDP flows that reach an endpoint through a service or a published port."""
     return await drain.connections(cluster, service_table, find(cluster, call.path_value))
 
 

@@ -47,6 +47,8 @@ class Balancer:
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
         self.gone: set[bytes] = set()
         """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
+        self.drained: set[tuple[ServiceId, bytes]] = set()
+        """The addresses of the draining backends whose flows have just begun to move, with their services."""
         # Each service's present and former backends. If a service's selector no longer matches an endpoint,
         # the endpoint stays here until it is detached, so that its open connections keep working.
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
@@ -74,6 +76,21 @@ class Balancer:
         else:
             self._balance(id_, service, backends)
         self._forward(id_, backends)
+
+    def review_flows(self, id_: ServiceId) -> None:
+        """Have the next cleanup examine all flows of a service, although its backends have not changed."""
+        if verdicts := self._verdicts.get(id_):
+            self.ending.note(self._served.services[id_], dict.fromkeys(verdicts, Flows.KEEP), verdicts)
+        for published in (False, True):
+            self.stale_flows.note({}, self._udp.get((id_, published), {}))
+
+    def take_gone(self) -> frozenset[bytes]:
+        """Empty ``gone``, and return those of its addresses that no other backend has.
+
+        A running container's rebuilt record can arrive before the tombstone of its former one.
+        """
+        gone, self.gone = self.gone, set()
+        return frozenset(gone.difference(*self._verdicts.values()) if gone else ())
 
     def ports_checked(self, taken: Mapping[Claim, Set[int]]) -> None:
         """Forward the published ports that have been found free. ``taken`` has those that are not."""
@@ -146,6 +163,9 @@ class Balancer:
         self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
         before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
         self.ending.note(service, before, self._verdicts[id_])
+        for each in backends:
+            if each.state == "draining" and each.flows is Flows.MOVE:
+                self.drained.update((id_, ip) for ip in each.endpoint.ips if before.get(ip) is Flows.KEEP)
 
     def _route(self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint) -> None:
         self._routed.setdefault(id_, {})[endpoint_id] = endpoint

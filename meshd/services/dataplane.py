@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from collections.abc import Set
 
 import structlog
 import trio
@@ -9,11 +10,13 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
-from meshd.plan.changes.stale_flows import FlowChanges
+from meshd.plan.changes.kinds import NFT
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges
 from meshd.plan.kerneloptions import MissingOptionError
 from meshd.plan.served import Claim, Served
 from meshd.runtime.cluster import Cluster
-from meshd.services import flows, hostports, resets
+from meshd.runtime.reports import ExtrasRepaired
+from meshd.services import flows, hostports, lanspec, resets
 from meshd.services.balancer import Balancer
 from meshd.services.elements import family
 from meshd.services.table import ServiceId, ServiceTable
@@ -22,6 +25,7 @@ log = structlog.get_logger("meshd.services")
 
 PORT_TAKEN = AlarmKind("service-port-taken", check="services", conflict=True)
 HANDED_OVER_S = 5.0  # how long two services of one LAN address may publish the same port without an alarm
+ANSWERED_WITHIN_S = 1.0  # how long a drained backend may take to answer a new flow, before the flow moves
 REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
 
 
@@ -40,6 +44,9 @@ class DataPlane:
         self._chores = trio.Event()
         self._tidying = trio.Lock()
         self._ports_due = False
+        self._bypass_possible = False  # whether flows may have begun while the tables were missing
+        # The backends that were just drained, and until which trio time their unanswered flows stay.
+        self._answering: dict[tuple[ServiceId, bytes], float] = {}
         self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
         self._shared_since: dict[Claim, float] = {}  # the claims that are passing to another service
         table.listeners.append(self._mark_dirty)
@@ -73,11 +80,23 @@ class DataPlane:
     async def follow(self) -> None:
         """Recompute the services that have changed, until cancelled."""
         self._running = self.balancer.publishing.checks_first = True
+        self._review_all_flows()
         while True:
             self._changed = trio.Event()
             await self._refresh_all()
             self._chores.set()
             await self._changed.wait()
+
+    def repaired(self, event: ExtrasRepaired) -> None:
+        """Find the flows that went astray while another program had flushed or replaced the tables."""
+        if any(kind == NFT for kind, _ in event.objects):
+            self._review_all_flows()
+
+    def _review_all_flows(self) -> None:
+        for id_ in self._served.services:
+            self.balancer.review_flows(id_)
+        self._bypass_possible = bool(self._served.services)
+        self._chores.set()
 
     async def _refresh_all(self) -> None:
         while self._dirty:
@@ -89,8 +108,12 @@ class DataPlane:
     async def run_cleanup(self) -> None:
         """After each change, check that newly published ports are free and delete stale conntrack entries."""
         while True:
-            await self._chores.wait()
+            with trio.move_on_at(min(self._answering.values(), default=math.inf)):
+                await self._chores.wait()
             self._chores = trio.Event()
+            for id_, ip in [key for key, until in self._answering.items() if until <= trio.current_time()]:
+                del self._answering[id_, ip]
+                self.balancer.review_flows(id_)
             try:
                 await self._clean_up()
             except KernelError as error:
@@ -126,6 +149,7 @@ class DataPlane:
             if self._ports_due:
                 self._ports_due = False
                 await self._check_ports()
+            await self._delete_bypassing_flows()
             await self._delete_stale_flows()
             self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
 
@@ -177,14 +201,35 @@ class DataPlane:
             cluster.alarms.report(alarm)
         self._alarm_subjects = {*alarms}
 
+    async def _delete_bypassing_flows(self) -> None:
+        """Delete the conntrack entries that lead to a service's own address instead of a backend."""
+        if not self._bypass_possible:
+            return
+        self._bypass_possible = False
+        cluster, untranslated = self._cluster, FlowChanges(released_ips=self._service_ips())
+        try:
+            await cluster.reconciler.settled()
+            await cluster.reconciler.in_kernel_thread(cluster.kernel.forget_connections, untranslated)
+        except KernelError:
+            self._bypass_possible = True
+            raise
+
+    def _service_ips(self) -> frozenset[bytes]:
+        return frozenset(ip for each in self._served.services.values() for ip in each.ips)
+
     async def _delete_stale_flows(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
+        await self._refresh_all()  # or ``take_gone`` would take a detached backend for a present one
         balancer = self.balancer
+        if balancer.drained:
+            self._answering |= dict.fromkeys(balancer.drained, trio.current_time() + ANSWERED_WITHIN_S)
+            balancer.drained.clear()
+            self._chores.set()
         if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
             return
         ending, balancer.ending = balancer.ending, resets.PendingResets()
         stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
-        gone, balancer.gone = frozenset(balancer.gone), set()
+        gone = balancer.take_gone()
         try:
             await self._forget(ending, stale, gone)
         except KernelError:
@@ -198,11 +243,24 @@ class DataPlane:
         self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
     ) -> None:
         kernel, reconciler = self._cluster.kernel, self._cluster.reconciler
+        answering = {ip for _, ip in self._answering} - gone
+        services = self._served.services.values() if stale else ()
+        lan_ips = {ip for each in services for ip in lanspec.packed(each.lan_addresses)}
+
+        def awaits_answer(flow: ConntrackEntry) -> bool:
+            return flow.reply_src in answering and not flow.replied
+
+        def is_stale(flow: ConntrackEntry, local: Set[bytes]) -> bool:
+            if flow.is_redirected and flow.dst in lan_ips:  # this host may get the address back
+                local = lan_ips
+            return stale.is_stale(flow, local) and not awaits_answer(flow)
+
         await reconciler.settled()
         ending.detached = gone
         if ips := ending.ips():
             found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
-            service_ips = {ip for each in self._served.services.values() for ip in each.ips}
+            found = [each for each in found if not awaits_answer(each.tracked)]
+            service_ips = self._service_ips()
             if ended := [each for each in found if ending.ends(each, service_ips)]:
                 self._refused.add(ended, self._cluster.clock.now())
                 await reconciler.settled()
@@ -210,4 +268,4 @@ class DataPlane:
         if gone:
             await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(released_ips=gone))
         if stale:
-            await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), stale.is_stale)
+            await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), is_stale)

@@ -40,14 +40,16 @@ class Drained(msgspec.Struct, frozen=True):
     unconfirmed: list[str]
 
 
-class Connections(msgspec.Struct, frozen=True):
-    """The TCP connections that reach an endpoint through a service or a published port.
+class Connections(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The connections and active UDP flows that reach an endpoint through a service or a published port.
 
-    ``unanswered`` names the hosts whose connections could not be counted.
+    ``unanswered`` names the hosts whose connections could not be counted. ``unreachable`` names the failed or
+    stopped hosts whose machine does not answer either, and which therefore are taken to have none.
     """
 
     open: int
     unanswered: list[str]
+    unreachable: list[str] = []
 
 
 class _Question(msgspec.Struct, frozen=True):
@@ -103,15 +105,25 @@ def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
 
 
 async def connections(cluster: Cluster, service_table: ServiceTable, id_: EndpointId) -> Connections:
-    """Count an endpoint's connections, by asking each live host that may forward some. Raises NotFound."""
-    endpoint, hosts = _endpoint(cluster, id_), {*cluster.alive()}
-    published = any(service_table[each].published for each in service_table.selecting(id_))
-    # Ask only the hosts on the endpoint's network, unless it is a backend of a cluster-wide service with a
-    # published port. Such a service accepts connections on every host.
+    """Count an endpoint's connections, by asking each host that may forward some. Raises NotFound."""
+    endpoint, hosts = _endpoint(cluster, id_), cluster.members.keys() - cluster.gone()
+    # Ask only the hosts on the endpoint's network, unless a cluster-wide service there has a published port.
+    # Such a service accepts connections on every host, and they outlast a change of its selector.
+    published = any(each.published for each in service_table.on(endpoint.network).values())
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
         hosts &= cluster.endpoints.hosts_on(endpoint.network)
-    counts, errors = await queries.ask_all(cluster, hosts, CONNECTIONS, _Question(id_, endpoint.draining))
-    return Connections(sum(counts.values()), sorted(map(cluster.host_name, errors)))
+    now = cluster.clock.now()
+    alive = {
+        host for host in hosts.intersection(cluster.alive()) if not cluster.members[host].restarting(now)
+    }
+    # A host without a daemon keeps its connections, and still opens new ones to a draining endpoint.
+    running, _ = await queries.gather(hosts - alive, cluster.peers.is_running)
+    off = {host for host in running if not running[host]}
+    counts, _ = await queries.ask_all(cluster, alive, CONNECTIONS, _Question(id_, endpoint.draining))
+    unanswered, unreachable = (
+        sorted(map(cluster.host_name, each)) for each in (hosts - off - {*counts}, off)
+    )
+    return Connections(sum(counts.values()), unanswered, unreachable)
 
 
 async def answer_connections(
@@ -123,12 +135,18 @@ async def answer_connections(
         raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
     await data_plane.settled()
-    return await reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
+    rules = data_plane.balancer.rules
+    if asked.draining and rules.error is not None and not rules.given_up:
+        raise Unavailable(f"its kernel has refused to drain {endpoint.name}: {rules.error.what}")
+    return await reconciler.in_kernel_thread(_count, frozenset(endpoint.ips), asked.draining)
 
 
-def _count(ips: frozenset[bytes]) -> int:
+def _count(ips: frozenset[bytes], draining: bool) -> int:
     with contextlib.closing(Conntrack()) as table:
-        return table.open_connections(ips)
+        count = table.open_connections(ips)
+        if draining and not count:  # a client that reuses the port of a reset connection must not come back
+            table.forget_tcp([each for each in table.redirected_tcp(ips) if not each.answered])
+        return count
 
 
 def _endpoint(tables: Tables, id_: EndpointId) -> Endpoint:

@@ -10,14 +10,15 @@ from meshd.addresses.context import AddressContext
 from meshd.dns.server import Resolver
 from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature, Metric
-from meshd.model import Endpoint, HostId, Kind, Rank, Service
+from meshd.model import Endpoint, Kind, Service
 from meshd.monitor.prober import Prober
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
-from meshd.runtime.reports import PortsChanged
+from meshd.runtime.reports import ExtrasRepaired, PortsChanged
 from meshd.runtime.tables import Tables
 from meshd.services import backend_routes, drain, handover, health, hostports, manage, pins, records
+from meshd.services.absence import Absence
 from meshd.services.checker import Checker
 from meshd.services.context import ServiceContext
 from meshd.services.dataplane import DataPlane
@@ -33,6 +34,7 @@ from meshd.services.routes import ROUTES
 from meshd.services.table import ServiceTable
 from meshd.services.volumes import Volumes
 from meshd.state.store import Change
+from meshd.swim import events as swim
 
 RECHECK_S = 10.0
 DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
@@ -67,6 +69,7 @@ class ServicesFeature(Feature):
         self.declarations = Declarations(table)
         self.declared = DeclaredServices(self.ctx, table, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
+        self.absence = Absence(cluster, table, resolver.directory)
         self.link_watch = LinkWatch(cluster)
 
         def paths_changed() -> None:
@@ -92,7 +95,7 @@ class ServicesFeature(Feature):
         yield self._balancing_hooks()
         yield self._backend_hooks()
         yield Hooks(
-            on_event={PortsChanged: self.link_watch.changed},
+            on_event={PortsChanged: self.link_watch.changed, swim.MemberRestarting: self.absence.restarting},
             tasks=[self.liveness.run, self.link_watch.run],
             rulesets=[self.liveness.ruleset],
         )
@@ -101,7 +104,6 @@ class ServicesFeature(Feature):
         """Keep the lookup table and the kernel in step with the records."""
         cluster, table, plane = self.cluster, self.service_table, self.data_plane
         exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
-        failed: set[HostId] = set()
 
         def index_service(change: Change) -> None:
             service = change.body if isinstance(change.body, Service) else None
@@ -124,13 +126,6 @@ class ServicesFeature(Feature):
             if (ended := records.ended(change.before, change.item)) is not None:
                 cluster.tasks.background(manage.release_address, cluster, cluster.writer, ended)
 
-        def index_member(change: Change) -> None:
-            host, item = change.key.id, change.item
-            down = item is not None and item.version.counter != Rank.ALIVE and host != cluster.me
-            if down != (host in failed):
-                failed.symmetric_difference_update({host})
-                table.set_failed(failed)
-
         def index_host(_: Change) -> None:
             plane.follow_hosts()
 
@@ -140,13 +135,14 @@ class ServicesFeature(Feature):
                 Kind.LOCAL_SERVICE: index_service,
                 Kind.ENDPOINT: index_endpoint,
                 Kind.LOCAL_ENDPOINT: index_endpoint,
-                Kind.MEMBER: index_member,
+                Kind.MEMBER: self.absence.index_member,
                 Kind.HOST: index_host,
                 Kind.FORGOTTEN: index_host,
                 Kind.NETWORK: index_network,
                 Kind.LOCAL_NETWORK: index_network,
             },
             on_record={Kind.SERVICE: release_address},
+            on_event={ExtrasRepaired: plane.repaired},
             tasks=[plane.follow, plane.run_cleanup, exchange.run],
             on_leave=[plane.withdraw],
             jobs=[

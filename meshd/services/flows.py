@@ -9,14 +9,12 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.model import Service
-from meshd.plan.changes.stale_flows import ConntrackEntry
+from meshd.plan.changes.stale_flows import ConntrackEntry, is_for_host, is_local, is_loopback
 from meshd.plan.names import NAME_SERVERS
 from meshd.plan.portranges import PortRange
 from meshd.services.elements import address_in, family
 from meshd.services.table import Backend
 from meshd.state.readiness import Flows
-
-LOOPBACK_V4 = 127
 
 Target = tuple[bytes, int]
 """A backend's address, and the port to which a frontend's first port leads."""
@@ -98,15 +96,17 @@ class StaleFlows:
             for each in (*self._allowed, *self._closed):  # a port that is still in use comes first
                 for port in each.ports.ports:
                     self._by_port.setdefault((each.version, each.ip, port), []).append(each)
-        version = family(flow.dst)
-        to_host = flow.dst in local or (version == 4 and flow.dst[0] == LOOPBACK_V4)
-        for frontend in self._by_port.get((version, None if to_host else flow.dst, flow.dport), ()):
+        if is_for_host(flow):
+            return False
+        to_host = is_local(flow.dst, local)
+        for frontend in self._by_port.get((family(flow.dst), None if to_host else flow.dst, flow.dport), ()):
             offset = flow.dport - frontend.ports.port if flow.from_port else 0
             target = flow.reply_src, flow.from_port - offset
             if not frontend.ports.has_address(flow.dst):
                 continue
             if frontend in self._allowed:
-                return target not in self._allowed[frontend]
+                # A backend cannot answer 127.0.0.1. Such a flow began while the tables were being restored.
+                return target not in self._allowed[frontend] or is_loopback(flow.reply_dst)
             if not to_host or target in self._closed[frontend]:
                 return True
         return False

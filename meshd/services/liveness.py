@@ -1,4 +1,4 @@
-"""Asks backends themselves whether they are alive, if their host has failed or the path to it is broken.
+"""Asks backends themselves whether they are alive, if their host's daemon is away or the path is broken.
 
 A dead daemon is not a dead host, so membership cannot tell whether a backend's connections still work. This
 host therefore sends the backend ARP requests and neighbour solicitations through VXLAN. The container's
@@ -140,6 +140,8 @@ class Liveness:
             return
         try:
             heard = await reconciler.learned(self.ruleset, "heard")
+            if not heard and not await reconciler.read_elements(self.ruleset):
+                return  # another program has flushed the rule that counts the answers
         except KernelError:
             return
         for id_ in sent:

@@ -55,6 +55,8 @@ class PendingResets:
 
     def note(self, service: Service, before: dict[bytes, Flows], after: dict[bytes, Flows]) -> None:
         """Note that the verdicts on a service's backend addresses have changed."""
+        for ip in before.keys() - after.keys():  # the service no longer selects the backend
+            self._add(ip, _Frontends.of(service), Flows.MOVE)
         for ip, flows in after.items():
             # A new backend that is not ready yet has no connections to move.
             if flows > before.get(ip, Flows.MOVE):

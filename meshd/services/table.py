@@ -123,12 +123,13 @@ class ServiceTable(Mapping[ServiceId, Service]):
         return [*self._decided.get(id_, ())]
 
     def doubtful_backends(self) -> dict[EndpointId, Endpoint]:
-        """Return the backends that are on a failed host, or behind a broken path."""
+        """Return the backends that are on a failed or stopped host, or behind a broken path."""
         reach, found = self._reach, {}
-        for host in reach.failed | {host for host, _ in reach.broken}:
+        away = reach.failed | reach.stopped
+        for host in away | {host for host, _ in reach.broken}:
             for id_ in self._on_host.get(host, ()):
                 endpoint = self._endpoints[id_]
-                if host in reach.failed or reach.is_broken(host, self._networks[endpoint.network]):
+                if host in away or reach.is_broken(host, self._networks[endpoint.network]):
                     found[id_] = endpoint
         return found
 
@@ -169,6 +170,11 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def set_failed(self, hosts: Set[HostId]) -> None:
         """Set the hosts that are considered failed."""
         changed, self._reach = self._reach.failed ^ hosts, self._reach._replace(failed=frozenset(hosts))
+        self._notify_hosts(changed)
+
+    def set_stopped(self, hosts: Set[HostId]) -> None:
+        """Set the hosts whose daemon has stopped, but which are not considered failed yet."""
+        changed, self._reach = self._reach.stopped ^ hosts, self._reach._replace(stopped=frozenset(hosts))
         self._notify_hosts(changed)
 
     def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:

@@ -62,7 +62,8 @@ class Reach(NamedTuple):
 
     failed: Set[HostId] = frozenset()  # the hosts whose daemon does not answer
     broken: Set[tuple[HostId, bool]] = frozenset()  # the broken data paths, as (host, whether encrypted)
-    silent: Mapping[EndpointId, Silence] = {}  # covers only backends on failed hosts or behind broken paths
+    silent: Mapping[EndpointId, Silence] = {}  # covers only the backends that the other fields put in doubt
+    stopped: Set[HostId] = frozenset()  # the hosts whose daemon has announced a restart, and is not back
 
     def is_broken(self, host: HostId, network: Network) -> bool:
         """Return whether the path that carries a network's traffic to a host is broken."""
@@ -103,6 +104,7 @@ _SLOW = Readiness("unhealthy", "it answers the service's health check too slowly
 _FAILING = Readiness("unhealthy", "it fails the service's health check")
 _DRAINED = Readiness("draining", "it was drained")
 _HOST_FAILED = Readiness("failed", "its host has failed")
+_SILENT = Readiness("failed", "its host's daemon has stopped, and its container does not answer")
 _UNREACHABLE = Readiness("unreachable", "the data path between this host and its host is broken")
 _BY_RESULT = {
     Result.PASSING: READY,
@@ -201,6 +203,8 @@ def _evaluate_backend(
         shown, doubt = _HOST_FAILED, 2 if silence else 1
     elif reach.is_broken(endpoint.host, network):
         shown, doubt = _UNREACHABLE, 2
+    elif silence and endpoint.host in reach.stopped:
+        shown, doubt = _SILENT, 2
     if endpoint.link in _BY_LINK or (doubt and silence is Silence.LASTING):
         flows = Flows.RESET
     elif doubt < 2 and (own.state == "draining" or (doubt and own.state == "ready")):
@@ -219,6 +223,9 @@ def _rank_against_best(backend: Backend, ranks: Mapping[bytes, _Rank], best: Map
         backend = backend._replace(unused=unused) if used else backend._replace(active=False)
     if backend.flows is Flows.RESET and backend.endpoint.link != Link.GONE and _BEST not in best.values():
         # The client has no ready backend to reconnect to, and its connection may outlast the outage.
+        return backend._replace(flows=Flows.MOVE)
+    is_kept = backend.flows is Flows.KEEP and _own_readiness(backend.endpoint).state == "draining"
+    if is_kept and _BEST in best.values():  # a UDP flow never ends by itself
         return backend._replace(flows=Flows.MOVE)
     return backend
 

@@ -33,7 +33,7 @@ class Rig(Scripted):
         super().__init__()
         self.links, self.firewall = Mock(), Mock()
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
-        self.firewall.learned = lambda _: {}
+        self.firewall.learned, self.firewall.foreign = lambda _: {}, set()
         self.own_events, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
         self.own_events.has_listener, self.own_events.fill = True, self.filled.append
         self.applier = Applier(self, self.links, self.firewall, self.own_events, Conntrack())
@@ -204,6 +204,6 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     doubts = [
         FlowChanges((Published(None, 6, 7, IP, 8),)),
         FlowChanges(released_ips={IP}),
-        FlowChanges(unmasqueraded_ips={IP}),
+        FlowChanges(unmasqueraded_ips={IP}, subnets=((IP, 24), (OTHER, 24))),
     ]
     assert rig.doubts == [(each, {IP, OTHER}) for each in doubts]

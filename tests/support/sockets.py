@@ -119,3 +119,20 @@ class Server:
                 request.clear()
 
         self._selector.register(connection, selectors.EVENT_READ, read)
+
+
+def listen(ns, port):
+    """Open a TCP port in both families, for a test that plays the server itself."""
+    made = socket_in(ns, "::")
+    made.settimeout(ANSWER_S)
+    made.bind(("::", port))
+    made.listen()
+    return made
+
+
+def both_ends(stack, listener, *way, **options):
+    """Open a connection that leads to ``listener``. Return the client's and the server's socket."""
+    client = stack.enter_context(connect(*way, **options))
+    server = stack.enter_context(listener.accept()[0])
+    server.settimeout(ANSWER_S)
+    return client, server

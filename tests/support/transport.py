@@ -107,11 +107,16 @@ class InstantStreams:
 
     def __init__(self, cluster):
         self.of, self.silent, self.failures = cluster, set(), {}
+        self.off = set()  # machines that are silent, although the failure detector has not noticed
 
     async def check(self, host, address):
         count = self.failures.pop(host, 0)
         if host in self.silent:
             self.failures[host] = count + 1
+
+    async def knock(self, host, address):
+        await trio.lowlevel.checkpoint()
+        return host not in self.off and self.of.world.reaches(self.of, self.of.world.named(host))
 
     async def query(self, host, address, query):
         other = self.of.world.named(host)

@@ -93,7 +93,7 @@ def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
 
 @endpoint.command()
 @one_endpoint
-@click.option("--wait", is_flag=True, help="Wait until its TCP connections through services have ended.")
+@click.option("--wait", is_flag=True, help="Wait until its connections through services have ended.")
 @click.option("--timeout", type=DURATION, help="Time limit for --wait.  [default: 60s]")
 @click.pass_obj
 def drain(
@@ -101,8 +101,9 @@ def drain(
 ) -> None:
     """Stop sending new connections to an endpoint of any host.
 
-    Services skip the endpoint. If other endpoints share its DNS name, DNS answers omit it. Open connections
-    continue, and the endpoint can still be reached at its own address.
+    Services skip the endpoint. If other endpoints share its DNS name, DNS answers omit it. Open TCP
+    connections continue, and UDP flows move to a ready backend. The endpoint can still be reached at its own
+    address, and --wait does not count such direct connections.
     """
     if timeout is not None and not wait:
         raise WrongUsage("--timeout has no effect without --wait", "add --wait")
@@ -110,7 +111,7 @@ def drain(
     if wait:
         with progress("waiting for its connections to end"):
             require_idle(invocation.client, found, WAIT_S if timeout is None else timeout)
-    state = "is drained and has no connections" if wait else "is draining"
+    state = "is drained and has no connections through services" if wait else "is draining"
     invocation.emit(found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} {state}"])
 
 
@@ -147,6 +148,8 @@ def require_idle(client: Client, drained: Record, timeout_s: float) -> None:
             f"{drained['name']} is still draining ({why}{silent})",
             "wait longer with --timeout, or stop the container anyway",
         )
+    if unreachable := left.get("unreachable"):
+        warn(f"connections through {first_few(unreachable)} were not counted: off or unreachable")
 
 
 def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str, Any]:

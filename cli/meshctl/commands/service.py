@@ -11,7 +11,7 @@ from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
 from meshctl.report import created, removed, warn
-from meshctl.table import moment, pairs, table
+from meshctl.table import first_few, moment, pairs, printable, table
 
 
 def _ready(service: Record) -> str:
@@ -208,4 +208,10 @@ def _inspect_lines(found: Record) -> list[str]:
     if not backends:
         return [*lines, "", "No endpoint matches this service."]
     head = ("ENDPOINT", "HOST", "IPS", "STATE", "REASON")
-    return [*lines, "", *table(head, [[backend[column.lower()] for column in head] for backend in backends])]
+    lines += ["", *table(head, [[backend[column.lower()] for column in head] for backend in backends])]
+    if used := [each["endpoint"] for each in backends if each["active"] and each["state"] != "ready"]:
+        lines += [
+            "",
+            f"For lack of a ready backend, new connections still go to {printable(first_few(used))}.",
+        ]
+    return lines

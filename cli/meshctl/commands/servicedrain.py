@@ -32,7 +32,7 @@ services_and_timeout = combine_options(
 def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> None:
     """Drain this host's backends of services, before you update them.
 
-    Waits until their TCP connections through services have ended. Drains nothing if that would leave a
+    Waits until their connections through services have ended. Drains nothing if that would leave a
     service without a ready backend.
     """
     client, deadline = invocation.client, time.monotonic() + timeout

@@ -10,13 +10,15 @@ Layouts: linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import errno
+import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
-from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
+from socket import AF_INET, AF_INET6, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP
 from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel import failures
 from meshd.kernel.firewall.nftelements import BODY_BYTES, NFGENMSG
+from meshd.kernel.host import sysctls
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
 from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, TcpConnection, is_stale
@@ -31,6 +33,8 @@ SUBSYSTEM = 1  # NFNL_SUBSYS_CTNETLINK
 IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_STATS = 0, 1, 2, 5
 CTA_STATS_GLOBAL_ENTRIES = 1
 CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_ID, CTA_ZONE, CTA_FILTER = 1, 2, 12, 18, 25
+CTA_STATUS, CTA_TIMEOUT = 3, 7
+IPS_SEEN_REPLY, IPS_ASSURED = 1 << 1, 1 << 2
 CTA_TUPLE_IP, CTA_TUPLE_PROTO = 1, 2
 CTA_IP_SRC, CTA_IP_DST = {4: 1, 16: 3}, {4: 2, 16: 4}
 CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
@@ -44,10 +48,15 @@ A conntrack dump is searched for these prefixes instead of for every single addr
 # The most addresses and ports to search for in the raw bytes of a conntrack dump. With more, parsing the
 # whole dump is faster.
 MARKS_MAX = 64
-CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
-TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
-TCP_SYN_SENT = b"\x01"
-TCP_CLOSED = (b"\x07", b"\x08")  # TIME_WAIT and CLOSE, in which a new SYN replaces the entry
+CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_SCTP = 4, 1, 3
+CTA_PROTOINFO_STATE, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL = 1, 4
+SYN_SENT, SYN_RECV, ESTABLISHED, FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE = range(1, 9)
+TCP_FLAG_CLOSE_INIT = 0x04  # this end has sent the first FIN
+SCTP_ESTABLISHED = 4
+# A UDP flow or a connection attempt has no end that conntrack could see. It counts as open for this long
+# after its last packet.
+ACTIVE_S = 10
+REREAD_AT_ONCE = 16  # few, so that a connection attempt has little time to succeed before it is deleted
 
 _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 _Requests = list[tuple[bytes, Collection[bytes]]]
@@ -59,6 +68,8 @@ class _Entry(NamedTuple):
     name: bytes  # the netlink attributes that identify the conntrack entry in a delete request
     protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
     sport: int  # the client's port
+    assured: bool  # whether a UDP flow has the longer timeout of a stream
+    left_s: int  # until the entry expires
 
 
 class Conntrack:
@@ -125,32 +136,48 @@ class Conntrack:
         return len(deletes)
 
     def open_connections(self, ips: Set[bytes]) -> int:
-        """Count the open TCP connections that this host has redirected by DNAT to one of these addresses.
+        """Count the open connections and active UDP flows that DNAT has directed to these addresses.
 
         Raises KernelError.
         """
-        return sum(each.is_open for each in self.redirected_tcp(ips))
+        timeout_s = functools.cache(lambda name: sysctls.read(sysctls.CONNTRACK + name) or 0)
+        return sum(_is_in_use(entry, timeout_s) for entry in self._redirected(ips))
 
     def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
-        """Return the TCP connections that DNAT has directed to these addresses, except closed ones.
+        """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError.
 
-        Raises KernelError.
+        Those in TIME_WAIT are left out, because a new SYN replaces their entries. After the server's reset it
+        does not: a client that reuses its port would reach the same server again.
         """
-        found = []
-        for entry in (
-            self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)) if self._count() != 0 else ()
-        ):
-            protocol, _, dst, _, reply_src, *_ = entry.tracked
-            if protocol == IPPROTO_TCP and reply_src in ips and dst != reply_src:
-                tcp = frames.within(attributes(entry.protocol_info), CTA_PROTOINFO_TCP)
-                if (state := tcp.get(CTA_PROTOINFO_TCP_STATE)) not in TCP_CLOSED:
-                    answered, is_open = state != TCP_SYN_SENT, state in TCP_OPEN
-                    found.append(TcpConnection(entry.tracked, entry.sport, answered, is_open, entry.name))
-        return found
+        tcp = (entry for entry in self._redirected(ips) if entry.tracked.protocol == IPPROTO_TCP)
+        return [_connection(entry) for entry in tcp if _state(entry) != TIME_WAIT]
+
+    def _redirected(self, ips: Set[bytes]) -> Iterator[_Entry]:
+        if self._count() != 0:
+            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)):
+                if entry.tracked.reply_src in ips and entry.tracked.is_redirected:
+                    yield entry
 
     def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
-        """Delete the entries of connections that ``redirected_tcp`` returned. Raises KernelError."""
-        self._delete_named({each.name: frames.family(each.tracked.src) for each in connections})
+        """Delete the entries of connections that ``redirected_tcp`` returned. Raises KernelError.
+
+        An attempt that has been answered since then keeps its entry.
+        """
+        families = {each: frames.family(each.tracked.src) for each in connections}
+        self._delete_named({each.name: family for each, family in families.items() if each.answered})
+        attempts = [(each.name, family) for each, family in families.items() if not each.answered]
+        for at in range(0, len(attempts), REREAD_AT_ONCE):
+            entries = self._reread(dict(attempts[at : at + REREAD_AT_ONCE]))
+            self._delete(entry for entry in entries if not _connection(entry).answered)
+
+    def _reread(self, families: Mapping[bytes, int]) -> Iterator[_Entry]:
+        """Yield the present state of those named entries that still exist."""
+        gets = [request(IPCTNL_MSG_CT_GET, family, name) for name, family in families.items()]
+        for (name, family), answer in zip(families.items(), self._socket().get(gets), strict=True):
+            if isinstance(answer, KernelError):
+                failures.check("reading a conntrack entry", [answer], {errno.ENOENT})
+            elif (entry := _entry(family, attributes(answer, BODY_BYTES))) and entry.name == name:
+                yield entry
 
     def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
         """Return the source and destination of each connection from these addresses. Raises KernelError."""
@@ -181,6 +208,36 @@ class Conntrack:
         for (family, _), attrs in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
             if entry := _entry(family, attrs):
                 yield entry
+
+
+def _protocol_info(entry: _Entry) -> Mapping[int, bytes]:
+    kind = CTA_PROTOINFO_SCTP if entry.tracked.protocol == IPPROTO_SCTP else CTA_PROTOINFO_TCP
+    return frames.within(attributes(entry.protocol_info), kind)
+
+
+def _state(entry: _Entry) -> int:
+    return int.from_bytes(_protocol_info(entry).get(CTA_PROTOINFO_STATE, b""))
+
+
+def _connection(entry: _Entry) -> TcpConnection:
+    state = _state(entry)
+    is_open = state in (SYN_RECV, ESTABLISHED, FIN_WAIT)
+    if state == CLOSE_WAIT:  # a client that has closed its half may still wait for the response
+        flags = _protocol_info(entry).get(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")
+        is_open = bool(flags[0] & TCP_FLAG_CLOSE_INIT)
+    return TcpConnection(entry.tracked, entry.sport, state not in (SYN_SENT, CLOSE), is_open, entry.name)
+
+
+def _is_in_use(entry: _Entry, timeout_s: Callable[[str], int]) -> bool:
+    """Return whether a flow still needs its server. ``timeout_s`` reads one of conntrack's timeouts."""
+    protocol = entry.tracked.protocol
+    if protocol == IPPROTO_UDP:
+        return timeout_s("udp_timeout_stream" if entry.assured else "udp_timeout") - entry.left_s <= ACTIVE_S
+    if protocol != IPPROTO_TCP:
+        return protocol == IPPROTO_SCTP and _state(entry) == SCTP_ESTABLISHED
+    if _state(entry) == SYN_SENT:
+        return timeout_s("tcp_timeout_syn_sent") - entry.left_s <= ACTIVE_S
+    return _connection(entry).is_open
 
 
 def _requests(changed: FlowChanges, count: int | None) -> _Requests:
@@ -253,8 +310,10 @@ def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
     name += b"".join(attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
     protocol, src, dst, sport, dport = one
     _, from_, back, from_port, _ = other
-    tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back)
-    return _Entry(tracked, family, name, attrs.get(CTA_PROTOINFO, b""), sport)
+    status, left_s = (int.from_bytes(attrs.get(kind, b"")) for kind in (CTA_STATUS, CTA_TIMEOUT))
+    tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back, bool(status & IPS_SEEN_REPLY))
+    info = attrs.get(CTA_PROTOINFO, b"")
+    return _Entry(tracked, family, name, info, sport, bool(status & IPS_ASSURED), left_s)
 
 
 def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:

@@ -103,6 +103,7 @@ class Firewall:
         # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
         self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
+        self.foreign: set[Element] = set()  # those of them that another program has added
         # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
         # value changes whenever another program edits nftables.
         self._epoch: int | None = None
@@ -151,6 +152,8 @@ class Firewall:
             ):
                 self._epoch = None
                 return UNKNOWN, {}
+            if self._text:
+                self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
             self._text, self.elements = texts[seal[0]], held
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
                 self._commit({}, self.initial_elements(lambda _: {}))
@@ -233,6 +236,7 @@ class Firewall:
         for key in gone:
             del have[key]
         have.update(new)
+        self.foreign.difference_update(puts, deletes)
         # Without the ruleset text, this object cannot recreate the tables. Raise an error, so that the
         # reconciler recreates them.
         if refused and not self._text:
@@ -257,7 +261,7 @@ class Firewall:
         clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
         learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
         self._load(clear, text, elements | learned)
-        self._text, self.elements = "", {}
+        self._text, self.elements, self.foreign = "", {}, set()
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)

@@ -16,6 +16,7 @@ from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
 NEW, GET, DELETE = 0x100, 0x101, 0x102
 HOST, CLIENT, WEB, OLD = map(ip, ("192.0.2.1", "198.51.100.9", "10.0.0.2", "10.0.0.3"))
 CLIENT6, WEB6 = ip("2001:db8::9"), ip("fd00::2")
+SUBNETS = ((WEB, 24), (WEB6, 64))
 PORT = Published(None, 17, 53, WEB, 5353)
 GIVEN_UP = FlowChanges(released_ips=frozenset({WEB}))
 UDP_53 = nested(2, attribute(1, b"\x11") + attribute(3, b"\0\x35"))
@@ -90,12 +91,20 @@ CASES = {
     "given up, v6": (FlowChanges(released_ips=frozenset({WEB6})), OUTWARD6, 1),
     "one of two": (FlowChanges(released_ips=frozenset({WEB, OLD})), OUTWARD, 1),
     "given up with many": (FlowChanges(released_ips=MANY), OUTWARD, 1),
-    "bare": (FlowChanges(unmasqueraded_ips=MANY), OUTWARD, 1),
-    "bare, v6": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6})), OUTWARD6, 1),
-    "bare, v4": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6})), OUTWARD, 1),
+    "bare": (FlowChanges(unmasqueraded_ips=MANY, subnets=SUBNETS), OUTWARD, 1),
+    "bare, v6": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6}), subnets=SUBNETS), OUTWARD6, 1),
+    "bare, v4": (FlowChanges(unmasqueraded_ips=frozenset({WEB, WEB6}), subnets=SUBNETS), OUTWARD, 1),
     "second in its buffer": (GIVEN_UP, TO_OLD + OUTWARD, 1),
-    "masqueraded": (FlowChanges(unmasqueraded_ips=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
-    "bare to the host": (FlowChanges(unmasqueraded_ips=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
+    "masqueraded": (
+        FlowChanges(unmasqueraded_ips=MANY, subnets=SUBNETS),
+        connection(way(WEB, CLIENT), way(CLIENT, HOST)),
+        0,
+    ),
+    "bare to the host": (
+        FlowChanges(unmasqueraded_ips=MANY, subnets=SUBNETS),
+        connection(way(WEB, HOST), way(HOST, WEB)),
+        0,
+    ),
     "led elsewhere": (FlowChanges((PORT,)), TO_OLD, 1),
     "first of two on a port": (FlowChanges((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
     "second of two on a port": (FlowChanges((PORT._replace(address=CLIENT), PORT)), TO_OLD, 1),

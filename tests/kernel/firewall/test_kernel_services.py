@@ -4,6 +4,7 @@ import ipaddress
 import itertools
 import re
 import socket
+import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -17,11 +18,13 @@ from meshctl.lab.host import wait_for
 from meshd.hosts.pathlimits import PathLimits
 from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.firewall import nflog
+from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.namespace import Namespace
 from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Service, Subnet
 from meshd.monitor import frames
 from meshd.plan import desired, names
 from meshd.plan.changes.diff import diff
+from meshd.plan.changes.stale_flows import FlowChanges
 from meshd.plan.claims import NAME_TABLE
 from meshd.plan.objects import Kernel, Link
 from meshd.plan.served import Served
@@ -244,6 +247,23 @@ def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
             frames.send_frame, wires.address(2), Address(wires.address(1), 4789), lab.network.vni, frame
         )
         wait_for("the backend's answer", ANSWER_S, lambda before=before: heard() > before)
+
+
+@pytest.mark.guest
+def test_flows_are_counted_and_an_attempt_that_has_succeeded_is_not_deleted(lab):
+    host, ips, way = lab.hosts[1], frozenset(packed(*BACKEND)), ways_from_second_host(lab)[0]
+    host.call(host.kernel.forget_connections, FlowChanges(released_ips=ips))
+    with closing(Conntrack()) as table, connect(*way) as tcp, connect(*way, "udp") as udp:
+        assert exchange(tcp) == exchange(udp)
+        assert host.call(table.open_connections, ips) == 2
+        (found,) = host.call(table.redirected_tcp, ips)
+        host.call(table.forget_tcp, [found._replace(answered=False)])
+        assert host.call(table.redirected_tcp, ips) == [found]
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        tcp.close()
+        wait_for("the reset", ANSWER_S, lambda: not host.call(table.redirected_tcp, ips)[0].answered)
+        host.call(table.forget_tcp, host.call(table.redirected_tcp, ips))
+        assert host.call(table.redirected_tcp, ips) == []
 
 
 @pytest.mark.guest

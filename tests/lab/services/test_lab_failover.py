@@ -1,12 +1,14 @@
 """Connections to a service when a backend, its host or the path to it is lost."""
 
 import json
+import time
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
+from meshd.plan.names import NAME_SERVERS
 from tests.lab import wireguard
 from tests.lab.advice.site import advised
 from tests.support.lab_services import PUBLISHED, site_in
@@ -208,3 +210,35 @@ def test_ipv6_goes_only_to_backends_that_listen_on_it(lab3, site, new_network, a
         wide = site.backend(one, network)
         wait_state(one, wide, "ready")
         assert answering((caller.ns, v6, 80)) == {wide.name}
+
+
+@pytest.mark.parametrize("flags", [(), ("--encrypted",)], ids=["plain", "encrypted"])
+@pytest.mark.usefixtures("tunnels")
+def test_a_host_keeps_its_backends_when_its_daemon_stops_and_loses_them_when_it_goes_off(
+    lab3, site, new_network, attach, flags
+):
+    one, two, three = lab3.hosts
+    network = new_network(*flags)
+    stays, lost = (site.backend(host, network, "--alias", "replica") for host in (two, three))
+    caller, service = attach(one, network), site.create(network, published=PUBLISHED)
+    ways = [(caller.ns, service["ips"][0], 80), (lab3.lan, one.address, 8080)]
+
+    def resolved(name):
+        dig = ("dig", "+short", f"@{NAME_SERVERS[0]}", name)
+        return {*one.run("ip", "netns", "exec", caller.ns, *dig).stdout.split()}
+
+    with ExitStack() as stack:
+        cut, moved = ([connect_to(stack, lost, way, each) for way in ways] for each in ("tcp", "udp"))
+        three.stop()
+        time.sleep(6)  # longer than it takes to find a silent machine or backend
+        assert [answering(way) for way in ways] == [{stays.name, lost.name}] * 2
+        assert {exchange(each)[0] for each in cut + moved} == {lost.name}
+        assert resolved("replica") == resolved("all.web") == {stays.v4, lost.v4}
+        with unplugged(lab3, three), ExitStack() as off:
+            off.callback(three.start)
+            wait_for("DNS", NOTICED_S, lambda: resolved("replica") == resolved("all.web") == {stays.v4})
+            assert {each["state"] for each in one.get("members")} == {"alive"}
+            assert_reset(cut)
+            assert [answering(way) for way in ways] == [{stays.name}] * 2
+            assert {exchange(each)[0] for each in moved} == {stays.name}
+    wait_state(one, lost, "ready")

@@ -5,15 +5,19 @@ from ipaddress import ip_address
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.errors import KernelError
+from meshd.messages import Restarting
+from meshd.model import Rank
 from meshd.monitor import frames
 from meshd.plan.changes.stale_flows import ConntrackEntry, TcpConnection
 from meshd.plan.elements import Usage
 from meshd.runtime.reports import PortsChanged
-from meshd.services import liveness, manage, resets
+from meshd.services import dataplane, drain, liveness, manage, resets
 from meshd.services.spec import ServiceRequest
 from meshd.state.readiness import Flows
+from meshd.swim.events import MemberRestarting
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -58,6 +62,14 @@ class Site:
             for each in self.one.features.services.service_table.backends(self.service)
         }
 
+    async def stop_daemon(self):
+        """Let the second host announce a restart."""
+        host = self.two.me
+        announcement = Restarting(host, self.one.members[host].incarnation, 30_000)
+        self.one.node.swim._others.handle_restart(host, announcement, self.one.clock.now())
+        self.one.features.services.absence.restarting(MemberRestarting(host, 30))
+        await trio.sleep(LONG_S)
+
     async def port_changed(self):
         self.two.features.services.link_watch.changed(PortsChanged({self.web2.attachment.host_if}))
         await trio.sleep(1)
@@ -83,6 +95,7 @@ async def running(monkeypatch):
             site.tracked.append(TcpConnection(entry, len(site.tracked), is_open, is_open, name))
     plane = site.one.features.services.data_plane
     async with trio.open_nursery() as nursery:
+        site.world.nursery = nursery
         for task in (
             plane.follow,
             plane.run_cleanup,
@@ -111,6 +124,72 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
         site.one.features.services.service_table.set_failed(set())
         await trio.sleep(LONG_S)
         assert site.one.features.services.liveness.ruleset.wanted() == {}
+
+
+@pytest.mark.parametrize("silent", ["machine", "container"])
+async def test_a_stopped_daemon_keeps_its_backends_until_they_fall_silent(
+    autojump_clock, monkeypatch, silent
+):
+    async with running(monkeypatch) as site:
+        await site.stop_daemon()
+        assert (site.states()["web2"], len(site.left())) == ("ready", 4)
+        if silent == "machine":
+            site.one.peers.streams.off.add(site.two.me)
+        else:
+            site.answers = False
+        await trio.sleep(5)
+        assert site.states()["web2"] == "failed"
+        site.one.peers.streams.off.clear()  # the machine boots
+        await trio.sleep(5)
+        assert site.states()["web2"] == "failed"
+        record = site.one.members[site.two.me].item(Rank.ALIVE)
+        site.one.take(
+            replace(record, version=record.version._replace(incarnation=record.version.incarnation + 1))
+        )
+        await trio.sleep(5)
+        assert site.states()["web2"] == "ready"
+        assert site.one.features.services.liveness.ruleset.wanted() == {}
+
+
+async def test_a_firewall_that_blocks_tcp_does_not_make_a_restart_a_shutdown(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        site.one.peers.streams.failures[site.two.me] = 10
+        site.one.peers.streams.off.add(site.two.me)
+        await site.stop_daemon()
+        assert site.states()["web2"] == "ready"
+
+
+async def test_a_flush_of_the_counting_rule_is_not_taken_for_silence(autojump_clock, monkeypatch):
+    async def nothing(*_):
+        return {}
+
+    async with running(monkeypatch) as site:
+        site.one.reconciler.learned = site.one.reconciler.read_elements = nothing
+        site.one.features.services.service_table.set_failed({site.two.me})
+        await trio.sleep(LONG_S)
+        assert len(site.left()) == 4
+
+
+async def test_a_drained_backend_has_a_moment_to_answer_before_an_attempt_moves(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        services = site.two.features.services
+        await drain.set_draining(
+            site.two, services.propagation, services.data_plane, site.web2.id, draining=True
+        )
+        await trio.sleep(dataplane.ANSWERED_WITHIN_S / 2)
+        assert len(site.left()) == 4
+        await trio.sleep(dataplane.ANSWERED_WITHIN_S)
+        assert site.left() == ["web1 attempt", "web1 open", "web2 open"]
+
+
+async def test_a_late_tombstone_cuts_no_connection_of_the_addresss_present_backend(
+    autojump_clock, monkeypatch
+):
+    async with running(monkeypatch) as site:
+        plane = site.one.features.services.data_plane
+        plane.balancer.gone.update(site.web2.endpoint.ips)
+        await plane.settled()
+        assert len(site.left()) == 4
 
 
 @pytest.mark.parametrize(("errno", "stays"), [(24, True), (101, False)], ids=["no descriptors", "no route"])

@@ -173,18 +173,18 @@ def flow(to, port, target, target_port=5353):
 
 
 @pytest.mark.parametrize(("to", "port"), [(VIP, 53), (HOST_IP, 1053)])
-def test_udp_flows_stay_on_a_draining_backend_and_leave_an_unhealthy_or_detached_one(site, to, port):
+def test_udp_flows_leave_a_draining_unhealthy_or_detached_backend(site, to, port):
     site.serve(replace(WEB, published=("1053:53/udp",)))
     for number in range(4):
         site.put(number, endpoint(number))
     assert site.flush().is_stale(flow(to, port, to, port), {HOST_IP})  # it began before the service
     site.put(1, endpoint(1, draining=True))
-    assert not site.flush()
     site.put(2, endpoint(2, health="unhealthy"))
     site.put(3, None)
     stale = site.flush()
     flows = [flow(to, port, endpoint(number).ips[0]) for number in range(4)]
-    assert [stale.is_stale(each, {HOST_IP}) for each in flows] == [False, False, True, True]
+    assert [stale.is_stale(each, {HOST_IP}) for each in flows] == [False, True, True, True]
+    assert stale.is_stale(flows[0]._replace(reply_dst=b"\x7f\0\0\1"), {HOST_IP})  # not masqueraded
     assert not stale.is_stale(flow(b"\xc0\0\2\2", port, b"\xc0\0\2\2", port), {HOST_IP})  # passing through
     site.serve(WEB, remove=True)
     assert site.flush().is_stale(flows[0], {HOST_IP})

@@ -89,11 +89,14 @@ def test_passing_in_an_ip_version_that_the_service_lacks_does_not_make_a_backend
 @pytest.mark.parametrize(
     ("fields", "reach", "beside_a_ready_one", "alone"),
     [
-        ({"draining": True}, {}, Flows.KEEP, Flows.KEEP),
-        ({"health": "stopping"}, {}, Flows.KEEP, Flows.KEEP),
+        ({"draining": True}, {}, Flows.MOVE, Flows.KEEP),
+        ({"health": "stopping"}, {}, Flows.MOVE, Flows.KEEP),
         ({"health": "paused"}, {}, Flows.MOVE, Flows.MOVE),
         ({}, {"failed": {B}}, Flows.KEEP, Flows.KEEP),
-        ({"draining": True}, {"failed": {B}}, Flows.KEEP, Flows.KEEP),
+        ({"draining": True}, {"failed": {B}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"stopped": {B}}, Flows.KEEP, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
         ({}, {"failed": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
         ({}, {"failed": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
         ({}, {"broken": {(B, False)}}, Flows.MOVE, Flows.KEEP),

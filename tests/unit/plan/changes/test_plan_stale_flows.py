@@ -5,7 +5,7 @@ import ipaddress
 import pytest
 
 from meshd.model import Endpoint
-from meshd.plan import elements
+from meshd.plan import elements, names
 from meshd.plan.changes.stale_flows import (
     ConntrackEntry,
     FlowChanges,
@@ -30,6 +30,7 @@ def port(number):
 
 HOST = {ip("192.0.2.1"), ip("2001:db8::1")}
 WEB, OLD, CLIENT = ip("10.0.0.2"), ip("10.0.0.3"), ip("198.51.100.9")
+SUBNETS = ((ip("10.0.0.1"), 24),)
 NOW = FlowChanges((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
 
 
@@ -69,19 +70,48 @@ def test_an_address_that_is_given_up_is_on_neither_side():
 
 
 def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew():
+    internal = ip("10.7.0.2")
     changed = after_table_recreation(
-        {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD)}
+        {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD, internal)}, SUBNETS
     )
     there, here = ip("203.0.113.7"), ip("192.0.2.1")
 
-    def began(src, dst, back):
-        return is_stale(ConntrackEntry(UDP, src, dst, 53, dst, 53, back), changed, HOST)
+    def began(src, dst, back, **more):
+        return is_stale(ConntrackEntry(UDP, src, dst, 53, dst, 53, back)._replace(**more), changed, HOST)
 
     assert began(WEB, there, WEB)
     assert not began(WEB, there, here), "masqueraded"
     assert not began(WEB, here, WEB), "with the host itself"
     assert not began(WEB, OLD, WEB), "among containers, where br_netfilter shows it"
     assert not began(CLIENT, there, CLIENT), "somebody else's"
+    remote, service, cluster_ip = ip("10.0.0.200"), ip("10.0.0.9"), ip("10.96.0.1")
+    assert not began(WEB, remote, WEB), "to a container on another host"
+    assert not began(WEB, service, WEB, reply_src=remote)
+    assert not began(WEB, cluster_ip, WEB, reply_src=remote)
+    assert not began(internal, ip("10.7.0.3"), internal), "on a network without a gateway"
+    assert not began(WEB, there, WEB, protocol=TCP, replied=True), "through a container that routes"
+    assert not began(WEB, cluster_ip, WEB, reply_src=there, replied=True)
+    assert began(WEB, cluster_ip, WEB, reply_src=there)
+
+
+def test_publishing_a_port_moves_connection_attempts_but_cuts_no_connection():
+    attempt = connection("192.0.2.1", OLD, protocol=TCP, dport=80)
+    assert is_stale(attempt, NOW, HOST)
+    assert not is_stale(attempt._replace(replied=True), NOW, HOST)
+
+
+def test_restored_tables_leave_another_programs_dnat_alone():
+    restored = NOW._replace(subnets=SUBNETS)
+    assert not is_stale(connection("192.0.2.1", ip("172.17.0.2")), restored, HOST)
+    assert is_stale(connection("192.0.2.1", OLD), restored, HOST)
+    assert is_stale(connection("192.0.2.1", ip("192.0.2.1")), restored, HOST)
+
+
+def test_a_published_port_does_not_claim_queries_to_the_name_server_or_flows_to_the_ipv6_loopback():
+    server = names.NAME_SERVERS[0]
+    assert not is_stale(connection(server, ip(server), from_port=names.NAME_PORT), NOW, {ip(server)})
+    now = FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),))
+    assert not is_stale(connection("::1", ip("::1")), now, {ip("::1")})
 
 
 def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
@@ -90,7 +120,7 @@ def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
         elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
         elements.element("routed4", WEB): b"",
     }
-    assert after_table_recreation(whole) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
+    assert after_table_recreation(whole, ()) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
 
 
 def test_elements_say_what_is_in_doubt():
@@ -147,7 +177,7 @@ def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_
         elements.element("vips6", web): b"",
     }
     ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
-    assert after_table_recreation(whole) == FlowChanges(ports, unmasqueraded_ips={web})
+    assert after_table_recreation(whole, ()) == FlowChanges(ports, unmasqueraded_ips={web})
 
 
 def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():
