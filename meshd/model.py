@@ -145,6 +145,7 @@ class Kind(enum.IntEnum):
     ROUTE = 48  # the path by which this host reaches a peer, if NAT or a relay is involved. id: the peer's id
 
     LOCAL_CLIENT = 50  # a laptop or phone that joins a network through this host. id: random
+    LOST_ADDRESS = 51  # a service's address that a concurrent creation has replaced. id: that of its grant
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -556,6 +557,17 @@ class Replaced(Extensible, frozen=True, array_like=True, gc=False):
     record: bytes  # the edit's record, encoded
 
 
+class LostAddress(Extensible, frozen=True, array_like=True, gc=False):
+    """The former address of a service that two hosts have created concurrently. Never leaves this host."""
+
+    network: Id16
+    name: Name  # the service's name
+    index: U64
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
+    lost_ms: U64  # when this host learned of the loss
+    dismissed: bool = False  # the operator has cleared the alarm
+
+
 class ContainerRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Identifies a container across its restarts, so that it can get its former address back."""
 
@@ -812,6 +824,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.UNCHECKED: KindSpec(Unchecked),
     Kind.FORMER_ADDRESS: KindSpec(FormerAddress),
     Kind.REPLACED: KindSpec(Replaced),
+    Kind.LOST_ADDRESS: KindSpec(LostAddress),
     Kind.ROUTE: KindSpec(Route),
     Kind.LOCAL_SERVICE: KindSpec(Service),
     Kind.LOCAL_RULE: KindSpec(Rule, Rule),

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from meshd.conflicts import replaced
+from meshd.conflicts.lostaddresses import LostAddresses
 from meshd.feature import Feature
 from meshd.model import Kind
 from meshd.runtime.cluster import Cluster
@@ -18,6 +19,7 @@ class ConflictsFeature(Feature):
 
     def __init__(self, cluster: Cluster) -> None:
         self.notices = replaced.Notices(cluster)
+        self.lost_addresses = LostAddresses(cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Check each new version of an edited record."""
@@ -27,4 +29,9 @@ class ConflictsFeature(Feature):
             on_record=dict.fromkeys(edits.KINDS, notices.changed),
             on_event={Outranked: lambda event: notices.check(event.item)},
             jobs=[Job(notices.review)],
+        )
+        yield Hooks(
+            index={Kind.LOST_ADDRESS: self.lost_addresses.load},
+            on_record={Kind.SERVICE: self.lost_addresses.service_changed},
+            jobs=[Job(self.lost_addresses.review)],
         )

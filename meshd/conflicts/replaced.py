@@ -13,6 +13,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.conflicts import describe
+from meshd.conflicts.lostaddresses import LostAddresses
 from meshd.http.route import Call, Route
 from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
 from meshd.networks import twins
@@ -212,9 +213,11 @@ class DismissedShape(msgspec.Struct, frozen=True):
     dismissed: int
 
 
-async def _dismiss_replaced_changes(notices: Notices, call: Call) -> DismissedShape:
+async def _dismiss_replaced_changes(
+    notices: Notices, lost_addresses: LostAddresses, call: Call
+) -> DismissedShape:
     """Stop reporting the changes that concurrent changes on other hosts have replaced."""
-    return DismissedShape(await notices.dismiss())
+    return DismissedShape(await notices.dismiss() + await lost_addresses.dismiss())
 
 
 ROUTE = Route("DELETE", "/v1/replaced", _dismiss_replaced_changes, "replaced-dismiss")

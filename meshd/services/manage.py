@@ -201,6 +201,9 @@ def index_address(tables: Tables, clock: Clock, change: Change) -> None:
         tables.usage.start_cooldown(before.network, before.index, clock.now())
     if isinstance(after, Service):
         tables.usage.reserve(after.network, after.index, change.key.id)
+    elif change.item is not None and isinstance(removed := change.item.body, Service):
+        # After a restart, only the tombstone shows that the address has been used.
+        tables.usage.start_cooldown(removed.network, removed.index, clock.now())
 
 
 async def release_address(tables: Tables, writer: RecordWriter, service: Service) -> None:

@@ -1,5 +1,7 @@
 """The effect of a Docker container's labels and health on its endpoints and on services."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from meshd.alarms import AlarmKind
@@ -121,6 +123,13 @@ async def test_one_label_creates_the_service_on_each_network_and_publishes_it_on
         ("front", "web"): ("8080:80/tcp",),
     }
     assert all(host.features.services.service_table.selecting(id_) for id_ in container.ids.values())
+
+
+async def test_a_lan_address_does_not_keep_the_service_off_the_other_networks(host, monkeypatch):
+    monkeypatch.setattr("meshd.services.lancheck.check", AsyncMock(return_value=[]))
+    container = await Container.on(host, "back", "front")
+    await container.has({"meshd.service": "web 80 publish=8080:80 lan-address=192.0.2.50"})
+    assert services(host)["back", "web"].lan_addresses == ()
 
 
 async def test_a_one_off_container_is_no_backend(host):
