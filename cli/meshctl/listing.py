@@ -11,11 +11,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from meshctl import terminal
+from meshctl import switches, terminal
 from meshctl.errors import WrongUsage
 from meshctl.group import combine_options, repeatable
 from meshctl.output import Invocation
-from meshctl.params import SWITCHES
 from meshctl.table import Safe, printable, table
 
 Record = dict[str, Any]
@@ -228,7 +227,7 @@ def _has_label(record: Record, wanted: str) -> bool:
 def _matches(column: Column, cell: object, value: str) -> bool:
     parts = [printable(part) for part in cell] if isinstance(cell, (list, tuple)) else [printable(cell)]
     if isinstance(cell, bool):
-        return SWITCHES.get(value.lower()) is cell
+        return switches.WORDS.get(value.lower()) is cell
     if value in parts or (column.head in ("STATE", "DRIVER") and value.lower() in parts):
         return True
     try:

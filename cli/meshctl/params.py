@@ -23,7 +23,6 @@ LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(ms|[smhd])")
 # Shell completion cannot quote names, so it offers only those that match this pattern.
 NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")
 UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
-SWITCHES = dict.fromkeys(("yes", "true", "on", "1"), True) | dict.fromkeys(("no", "false", "off", "0"), False)
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
 

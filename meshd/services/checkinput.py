@@ -11,7 +11,7 @@ from meshd.services.checkspec import Check, invalid
 _ITSELF = ("", "localhost", "127.0.0.1", "0.0.0.0", "[::1]", "[::]")
 _URL = re.compile(r"(tcp|https?)://(\[[0-9a-f:]+\]|[\w.-]*)(?::([0-9]{1,5}))?([/?][^\s\"']*)?", re.IGNORECASE)
 _URL_PORTS = {"http": "80", "https": "443"}
-# "http://health" works as a path with the many servers that merge slashes, and nobody calls a host that.
+# "http://health" works as a path with the many servers that merge slashes, and is an unlikely host name.
 _USUAL_PATH = re.compile(r"(https?:)/(/(?:health|ready|readiness|live|ping|status|up)(?:z|ness|check)?)")
 _HOST_AS_PATH = re.compile(r"https?:/(localhost|127\.0\.0\.1|[\w.-]+:[0-9]+)(/.*)?|https?:/[^?]*:[0-9]{2,5}")
 

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from meshctl import params
+from meshctl import switches
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound
 
@@ -18,7 +18,7 @@ SWITCH_OPTIONS = ("host-access", "broadcast")
 DOCKER_MTU = "com.docker.network.driver.mtu"  # the name of the MTU option in Compose files
 LOCAL_OPTIONS = ("network", "metric")  # options that only podman stores; the cluster does not see them
 
-SWITCHES = {"": True, **params.SWITCHES}
+SWITCHES = {"": True, **switches.WORDS}
 OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # all other yes/no options default to no
 METRIC_MAX = 2**31
 
