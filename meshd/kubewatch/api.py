@@ -1,6 +1,7 @@
 """A read-only client for the Kubernetes API: paged lists and watches, over HTTPS with a bearer token."""
 
 import contextlib
+import math
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -13,6 +14,7 @@ import msgspec
 import trio
 
 from meshd import __version__
+from meshd.kubewatch.decoding import Unreadable, decode, envelope
 from meshd.kubewatch.objects import Metadata, Object, Status
 
 T = TypeVar("T", bound=Object)
@@ -20,6 +22,9 @@ T = TypeVar("T", bound=Object)
 OPENED = "OPENED"  # the first event of a watch: the server has accepted the request
 SILENT = HTTPStatus.GATEWAY_TIMEOUT  # the status of a request that ran out of time
 PAGE_ITEMS = 250  # a page is held in memory whole, and a pod's JSON is often 10 kB or more
+PAGE_MAX_BYTES = 16 << 20  # a larger page is requested again with fewer items
+JSON = "application/json"
+ONLY_METADATA = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1, {JSON}"
 CONNECT_S = 5.0
 PAGE_S = 70.0  # the API server itself gives up on a request after 60 s
 WATCH_GRACE_S = 10.0  # how long a watch may outlast the timeout that the server was asked for
@@ -42,6 +47,10 @@ class ApiError(Exception):
         self.retry_after_s = retry_after_s
 
 
+class Disconnected(ApiError):
+    """A connection could not be made, was closed, or fell silent."""
+
+
 class Event(NamedTuple):
     """A line of a watch. ``type`` is OPENED, or the API's ADDED, MODIFIED, DELETED or BOOKMARK."""
 
@@ -54,9 +63,19 @@ class _Line(msgspec.Struct):
     object: msgspec.Raw
 
 
-class _Page(msgspec.Struct, Generic[T]):
+class _Page(msgspec.Struct):
     metadata: Metadata
-    items: list[T] | None
+    items: list[msgspec.Raw] | None
+
+
+class Listing(Generic[T]):
+    """The pages of a list that have arrived so far. They all show the same moment."""
+
+    def __init__(self, kind: type[T]) -> None:
+        self.kind = kind
+        self.objects: list[T | Unreadable] = []
+        self.next_page = ""  # the server's continue token
+        self.limit = PAGE_ITEMS
 
 
 def https(ca: Path) -> httpx.AsyncBaseTransport:
@@ -73,27 +92,32 @@ class Api:
         self._client = httpx.AsyncClient(
             base_url=server,
             transport=transport,
-            headers={"Accept": "application/json", "User-Agent": f"meshd/{__version__}"},
+            headers={"User-Agent": f"meshd/{__version__}"},
             timeout=httpx.Timeout(None, connect=CONNECT_S),
             trust_env=False,  # a proxy for the internet must not get the cluster's traffic
         )
 
-    async def list(self, path: str, kind: type[T]) -> tuple[list[T], str]:
-        """Return the objects of a collection as they are now, and the version from which to watch it.
+    async def list(self, path: str, listing: Listing[T]) -> str:
+        """Fetch the remaining pages of ``listing``, and return the version from which to watch.
 
-        All pages show the same moment. If that moment expires before the last page, the status is 410.
+        After a failure, another call continues at the same page. If that page has expired, the status is 410.
         """
-        found: list[T] = []
-        query = {"limit": str(PAGE_ITEMS)}
+        accept = ONLY_METADATA if listing.kind is Object else JSON
         while True:
-            async with self._get(path, query, PAGE_S) as response:
-                # Not aread(), which would keep the body until the response is garbage collected.
-                body = b"".join([chunk async for chunk in response.aiter_bytes()])
-                page = msgspec.json.decode(body, type=_Page[kind])  # type: ignore[valid-type]
-            found += page.items or ()
-            if not page.metadata.next_page:
-                return found, page.metadata.resource_version
-            query["continue"] = page.metadata.next_page
+            query = {"limit": str(listing.limit)}
+            query |= {"continue": listing.next_page} if listing.next_page else {}
+            async with self._get(path, query, PAGE_S, accept) as response:
+                body = await _read_body(response, PAGE_MAX_BYTES if listing.limit > 1 else math.inf)
+                if body is None:
+                    listing.limit = max(listing.limit // 4, 1)
+                    continue
+                page = envelope(body, _Page)
+                listing.objects += [decode(each, listing.kind) for each in page.items or ()]
+                listing.next_page = page.metadata.next_page
+            if not listing.next_page:
+                return page.metadata.resource_version
+            if len(body) < PAGE_MAX_BYTES // 4:
+                listing.limit = min(2 * listing.limit, PAGE_ITEMS)
 
     async def watch(
         self, path: str, kind: type[Object], version: str, seconds: int, on_event: Callable[[Event], None]
@@ -111,9 +135,9 @@ class Api:
 
     @contextlib.asynccontextmanager
     async def _get(
-        self, path: str, query: Mapping[str, str], seconds: float
+        self, path: str, query: Mapping[str, str], seconds: float, accept: str = JSON
     ) -> AsyncIterator[httpx.Response]:
-        headers = {"Authorization": f"Bearer {self._read_token()}"}
+        headers = {"Accept": accept, "Authorization": f"Bearer {self._read_token()}"}
         try:
             with trio.fail_after(seconds):
                 async with self._client.stream("GET", path, params=query, headers=headers) as response:
@@ -121,9 +145,9 @@ class Api:
                         raise _refusal(response, await response.aread())
                     yield response
         except (trio.TooSlowError, httpx.TimeoutException):
-            raise ApiError(f"the API server at {self._server} does not answer", SILENT) from None
+            raise Disconnected(f"the API server at {self._server} does not answer", SILENT) from None
         except (httpx.HTTPError, OSError) as error:
-            raise ApiError(f"the connection to {self._server} failed: {_cause(error)}") from None
+            raise Disconnected(f"the connection to {self._server} failed: {_cause(error)}") from None
         except msgspec.DecodeError as error:
             raise ApiError(f"the API server's response for {path} is invalid: {error}") from None
 
@@ -137,6 +161,17 @@ class Api:
         if not (token and token.isascii() and token.isprintable()):
             raise ApiError(f"{self._token} does not contain a token")
         return token
+
+
+async def _read_body(response: httpx.Response, max_bytes: float) -> bytearray | None:
+    """Return a body, or None if it is too long. aread() would keep it until the next garbage collection."""
+    body = bytearray()
+    with trio.CancelScope() as scope:
+        async for chunk in response.aiter_bytes():
+            body += chunk
+            if len(body) > max_bytes:
+                scope.cancel()
+    return None if scope.cancel_called else body
 
 
 async def _read_events(
@@ -158,14 +193,12 @@ async def _read_events(
 
 
 def _event(text: bytes, kind: type[Object]) -> Event:
-    line = msgspec.json.decode(text, type=_Line)
+    line = envelope(text, _Line)
     if line.type == "ERROR":
         status = msgspec.json.decode(line.object, type=Status)
         raise ApiError(f"the API server ended a watch: {status.message}", status.code)
     # Only the metadata of a bookmark is valid.
-    return Event(
-        line.type, msgspec.json.decode(line.object, type=Object if line.type == "BOOKMARK" else kind)
-    )
+    return Event(line.type, decode(line.object, Object if line.type == "BOOKMARK" else kind))
 
 
 def _refusal(response: httpx.Response, body: bytes) -> ApiError:

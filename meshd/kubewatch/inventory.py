@@ -2,13 +2,15 @@
 
 import sys
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast, get_args
 
-from meshd.kubernetes.protocol import NamedPort
+from meshd.kubernetes.protocol import NamedPort, Protocol
 from meshd.kubewatch import objects
 from meshd.kubewatch.selectors import NAMESPACE_NAME, Labels, Selector, Term, all_hold, anchors
 
 K = TypeVar("K")
+
+PROTOCOLS = get_args(Protocol)
 
 
 class Pod(NamedTuple):
@@ -26,10 +28,10 @@ class Pod(NamedTuple):
         metadata, spec = pod.metadata, pod.spec
         sidecars = (each for each in spec.init_containers if each.restart_policy == "Always")
         ports = (
-            NamedPort(port.name, port.protocol, port.container_port)
+            NamedPort(port.name, cast("Protocol", port.protocol), port.container_port)
             for container in (*spec.containers, *sidecars)
             for port in container.ports
-            if port.name
+            if port.name and port.protocol in PROTOCOLS and 0 < port.container_port < 2**16
         )
         return cls(
             metadata.annotations.mirror or metadata.uid,

@@ -1,20 +1,26 @@
 """The fields of Kubernetes API objects that NetworkPolicy depends on.
 
-The decoder skips all other fields, so a pod's environment and volumes are never kept in memory. An unknown
-operator or protocol fails the decoding: the last rules then stay in force, which is safer than a guess.
+The decoder skips all other fields, so a pod's environment and volumes are never kept in memory. Only a
+policy's specification must have no other fields. decoding.py handles the objects that do not fit.
 """
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 from meshd.kubernetes.protocol import Protocol
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist"]
+PortNumber = Annotated[int, Meta(ge=1, le=65535)]
+PortName = Annotated[str, Meta(min_length=1)]
 
 
 class _Part(Struct, frozen=True, rename="camel", gc=False):
     """Base class for the parts of an object. They form no cycles, so garbage collection can ignore them."""
+
+
+class _Strict(_Part, frozen=True, forbid_unknown_fields=True):
+    """Base class for the parts of a policy, where a skipped field could change the meaning."""
 
 
 class Annotations(_Part, frozen=True):
@@ -49,9 +55,9 @@ class Namespace(Object, frozen=True):
 class ContainerPort(_Part, frozen=True):
     """A port that a container declares."""
 
-    container_port: int
+    container_port: int = 0
     name: str = ""
-    protocol: Protocol = "TCP"
+    protocol: str = "TCP"
 
 
 class Container(_Part, frozen=True):
@@ -83,7 +89,7 @@ class Pod(Object, frozen=True):
     status: PodStatus = PodStatus()
 
 
-class Expression(_Part, frozen=True):
+class Expression(_Strict, frozen=True):
     """One of a selector's matchExpressions."""
 
     key: str
@@ -91,21 +97,21 @@ class Expression(_Part, frozen=True):
     values: tuple[str, ...] = ()
 
 
-class LabelSelector(_Part, frozen=True):
+class LabelSelector(_Strict, frozen=True):
     """A label selector. An empty one matches everything."""
 
     match_labels: dict[str, str] = {}
     match_expressions: tuple[Expression, ...] = ()
 
 
-class IpBlock(_Part, frozen=True):
+class IpBlock(_Strict, frozen=True):
     """A range of addresses, without some of its subranges."""
 
     cidr: str
     excepted: tuple[str, ...] = field(name="except", default=())
 
 
-class Peer(_Part, frozen=True):
+class Peer(_Strict, frozen=True):
     """An entry of a rule's `from` or `to`. An absent selector differs from an empty one."""
 
     pod_selector: LabelSelector | None = None
@@ -113,15 +119,19 @@ class Peer(_Part, frozen=True):
     ip_block: IpBlock | None = None
 
 
-class Port(_Part, frozen=True):
+class Port(_Strict, frozen=True):
     """An entry of a rule's `ports`."""
 
     protocol: Protocol = "TCP"
-    port: int | str | None = None  # a number, a container port's name, or None for every port
-    end_port: int | None = None
+    port: PortNumber | PortName | None = None  # None for every port
+    end_port: PortNumber | None = None
+
+    def __post_init__(self) -> None:
+        if self.end_port and not (isinstance(self.port, int) and self.port <= self.end_port):
+            raise ValueError("endPort needs a port number that is not greater")
 
 
-class Rule(_Part, frozen=True):
+class Rule(_Strict, frozen=True):
     """An ingress or egress rule. Without peers it allows every peer, and without ports every port."""
 
     sources: tuple[Peer, ...] = field(name="from", default=())
@@ -129,11 +139,11 @@ class Rule(_Part, frozen=True):
     ports: tuple[Port, ...] = ()
 
 
-class PolicySpec(_Part, frozen=True):
+class PolicySpec(_Strict, frozen=True):
     """A NetworkPolicy's specification."""
 
     pod_selector: LabelSelector = field(default_factory=LabelSelector)
-    policy_types: tuple[str, ...] = ()
+    policy_types: tuple[Literal["Ingress", "Egress"], ...] = ()
     ingress: tuple[Rule, ...] = ()
     egress: tuple[Rule, ...] = ()
 
@@ -142,6 +152,9 @@ class NetworkPolicy(Object, frozen=True):
     """A networking.k8s.io/v1 NetworkPolicy."""
 
     spec: PolicySpec = field(default_factory=PolicySpec)
+    # decoding.py sets these two. No API field has their names.
+    problem: str = field(name="meshd problem", default="")  # why ``spec`` lacks the policy's rules
+    unknown_fields: tuple[str, ...] = field(name="meshd unknown", default=())  # skipped fields of ``spec``
 
 
 class Status(_Part, frozen=True):

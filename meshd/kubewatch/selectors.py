@@ -1,7 +1,8 @@
 """Label selectors, and an index that finds the few selectors that can match a pod."""
 
+import bisect
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
 from meshd.kubewatch.objects import LabelSelector, Operator
@@ -13,6 +14,7 @@ Term = tuple[str, str]
 # The API server gives every namespace this label, with the namespace's name as its value.
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
 
+ANCHORS_MAX = 16  # a longer list of values is not indexed, because two such lists would multiply
 _ANY: Term = ("", "")
 T = TypeVar("T")
 
@@ -22,19 +24,23 @@ class Requirement(NamedTuple):
 
     key: str
     operator: Operator
-    values: tuple[str, ...] = ()
+    values: tuple[str, ...] = ()  # sorted
 
     def holds(self, labels: Labels) -> bool:
         """Return whether the labels meet the condition."""
         match self.operator:
             case "In":
-                return labels.get(self.key) in self.values
+                return self._lists(labels.get(self.key))
             case "NotIn":  # also holds if the label is missing
-                return labels.get(self.key) not in self.values
+                return not self._lists(labels.get(self.key))
             case "Exists":
                 return self.key in labels
             case "DoesNotExist":
                 return self.key not in labels
+
+    def _lists(self, value: str | None) -> bool:
+        at = bisect.bisect_left(self.values, value or "")
+        return self.values[at : at + 1] == (value,)
 
 
 Requirements = tuple[Requirement, ...]
@@ -62,7 +68,7 @@ def all_hold(conditions: Requirements, labels: Labels) -> bool:
 
 def anchors(conditions: Requirements) -> list[Term]:
     """Return labels of which everything that matches has one, or an empty list if there are none."""
-    choices = [each for each in conditions if each.operator == "In"]
+    choices = [each for each in conditions if each.operator == "In" and len(each.values) <= ANCHORS_MAX]
     if not choices:
         return []
     best = min(choices, key=lambda each: (len(each.values), each.key != NAMESPACE_NAME))
@@ -100,9 +106,12 @@ class SelectorIndex(Generic[T]):
 
     def matching(self, namespace: Labels, pod: Labels) -> set[T]:
         """Return the values whose selector matches a pod with these labels."""
+        buckets: Iterable[tuple[Term, Term]] = self._buckets
+        if len(namespace) * len(pod) <= max(len(self._buckets), ANCHORS_MAX**2):  # labels have no limit
+            buckets = itertools.product((_ANY, *namespace.items()), (_ANY, *pod.items()))
         return {
             value
-            for bucket in itertools.product((_ANY, *namespace.items()), (_ANY, *pod.items()))
+            for bucket in buckets
             for value, selector in self._buckets.get(bucket, {}).items()
             if selector.matches(namespace, pod)
         }

@@ -12,9 +12,9 @@ import trio
 
 from meshd.kubernetes import protocol
 from meshd.kubewatch import objects
-from meshd.kubewatch.api import Api, ApiError
+from meshd.kubewatch.api import Api, ApiError, Listing
 from meshd.kubewatch.evaluator import Evaluator
-from meshd.kubewatch.reflector import Reflector, key_of
+from meshd.kubewatch.reflector import SUSPECT_S, Reflector, key_of
 from meshd.state.pods import full_name
 
 log = structlog.get_logger()
@@ -90,10 +90,14 @@ class Session:
                 # A mix of current and outdated collections could open a pod that the API never had open, for
                 # example if its new labels arrive without its new policy. So keep the last rules meanwhile.
                 problem = self._problem()
-                update = None if problem else self._evaluator.update()
+                current = all(each.watching for each in self._reflectors)
+                update = self._evaluator.update() if current else None
                 messages: list[protocol.FromWatcher] = [update] if update else []
-                messages += (protocol.Answer(each.request, each.problem or problem) for each in self._answers)
-                self._answers.clear()
+                if current or problem:  # otherwise a watch is just being resumed
+                    messages += (protocol.Answer(a.request, a.problem or problem) for a in self._answers)
+                    self._answers.clear()
+                if current:
+                    self._outdated_since = math.inf
                 contact = protocol.Contact(self._age_s(), problem)
                 if contact.problem != told_problem or trio.current_time() >= contact_due:
                     told_problem, contact_due = contact.problem, trio.current_time() + protocol.CONTACT_S
@@ -109,19 +113,21 @@ class Session:
     def _age_s(self) -> float | None:
         """Return how long ago the rules that were sent were last known to be current."""
         behind = [each.current_at for each in self._reflectors if each.problem]
-        if not behind:
-            self._outdated_since = math.inf
-            return 0.0
         if self._outdated_since is None:
             return None
+        if not behind:
+            return 0.0
         self._outdated_since = min(self._outdated_since, *behind)
         return trio.current_time() - self._outdated_since
 
     async def _answer(self, track: protocol.Track) -> None:
         """Answer once the pod's rules are known. kubelet may hear of a pod before our own watch does."""
         problem, pause_s = "the API server does not answer", RECHECK_S
+        overdue_at = trio.current_time() + SUSPECT_S
         with trio.move_on_after(TRACK_S):
             while problem := await self._why_unknown(track):
+                for reflector in self._reflectors if trio.current_time() > overdue_at else ():
+                    reflector.renew()
                 await trio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RECHECK_MAX_S)
         self._answers.append(protocol.Answer(track.request, problem))
@@ -136,12 +142,13 @@ class Session:
         # Each watch has its own delay. So ask whether a policy that was created just before the pod is still
         # on its way, or the pod would start without it.
         path = f"{NETWORKING}/namespaces/{quote(track.namespace, safe='')}/networkpolicies"
+        policies = Listing(objects.Object)
         try:
-            policies, _ = await self._api.list(path, objects.Object)
+            await self._api.list(path, policies)
         except ApiError as error:
             await trio.sleep(min(error.retry_after_s, TRACK_S))
             return str(error)
         seen = {key: version for key, version in self._policies.versions.items() if key[0] == track.namespace}
-        if seen != {key_of(each): each.metadata.resource_version for each in policies}:
+        if seen != {key_of(each): each.metadata.resource_version for each in policies.objects}:
             return f"the latest NetworkPolicies of namespace {track.namespace} have not arrived yet"
         return ""

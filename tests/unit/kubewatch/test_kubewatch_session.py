@@ -5,7 +5,7 @@ import math
 import random
 from collections import defaultdict
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import cycle, pairwise
 
 import httpx
 import msgspec
@@ -31,6 +31,8 @@ class ApiServer:
         self.requests = []  # (time, collection, query)
         self.fault = lambda collection, query: None  # may return a response, or raise an error
         self.delayed = set()  # collections whose watches deliver nothing for now
+        self.cut = lambda age_s, rest: None  # is called before each piece of a watch, and may raise an error
+        self.dropped_before = 0  # the watches that were opened before this time stay silent for ever
 
     def put(self, collection, document, kind="MODIFIED"):
         self.version += 1
@@ -70,6 +72,8 @@ class ApiServer:
     def _watch(self, collection, query):
         server, until = self, trio.current_time() + int(query["timeoutSeconds"])
 
+        opened = trio.current_time()
+
         class Events:
             version, rest = int(query["resourceVersion"]), b""
 
@@ -81,10 +85,13 @@ class ApiServer:
                     if trio.current_time() >= until:
                         raise StopAsyncIteration
                     await trio.sleep(1)
+                    await trio.sleep(math.inf if opened < server.dropped_before else 0)
+                    server.cut(trio.current_time() - opened, b"")
                     for version, event in () if collection in server.delayed else server.history[collection]:
                         if version > self.version:
                             self.version = version
                             self.rest += json.dumps(event, ensure_ascii=False).encode() + b"\n"
+                server.cut(trio.current_time() - opened, self.rest)
                 chunk, self.rest = self.rest[:100], self.rest[100:]  # lines arrive in pieces
                 return chunk
 
@@ -242,7 +249,7 @@ async def test_an_outage_keeps_the_rules_and_is_retried_with_back_off(server, wa
         assert 300 - reflector.WATCH_S[1] - protocol.CONTACT_S < daemon.contact.age_s < 300
         assert await daemon.track("own") == daemon.contact.problem
         pauses = [b - a for (a, _), (b, _) in pairwise(server.asked("pods", watch=False)[1:])]
-        assert pauses[0] <= 1
+        assert pauses[0] <= 4
         assert all(reflector.BACKOFF_MAX_S / 2 <= each <= reflector.BACKOFF_MAX_S for each in pauses[5:])
         assert len(set(pauses)) == len(pauses), "nodes must not retry in step"
         server.fault = lambda *_: None
@@ -283,9 +290,108 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks(server, watchi
 
 async def test_watches_that_end_at_once_are_not_repeated_at_once(server, watching, autojump_clock):
     server.fault = lambda _, query: httpx.Response(200) if "watch" in query else None
-    async with watching():
+    async with watching() as daemon:
         await trio.sleep(60)
     assert len(server.asked("pods", watch=True)) < 15
+    assert any("closes each watch at once" in each.problem for each in daemon.of(Contact))
+
+
+def undisturbed(server, daemon):
+    """Return whether the pods were listed only once, and no problem was reported after that."""
+    later = daemon.messages[daemon.messages.index(Contact(0.0)) :]
+    contacts = {each for each in later if isinstance(each, Contact)}
+    return contacts == {Contact(0.0)} and len(server.asked("pods", watch=False)) == 1
+
+
+ENDINGS = pytest.mark.parametrize("ending", [httpx.RemoteProtocolError, httpx.ReadError, StopAsyncIteration])
+
+
+@ENDINGS
+@pytest.mark.parametrize("limit_s", [2, 20])
+async def test_a_watch_that_a_load_balancer_closes_is_resumed(
+    server, watching, autojump_clock, ending, limit_s
+):
+    def cut(age_s, _):
+        if age_s >= limit_s:
+            raise ending("")
+
+    server.cut = cut
+    async with watching() as daemon:
+        await trio.sleep(60)
+        server.put_pod("new")
+        assert await daemon.track("new") == ""
+    assert undisturbed(server, daemon)
+
+
+@ENDINGS
+async def test_an_event_that_is_cut_in_half_arrives_with_the_next_watch(
+    server, watching, autojump_clock, ending
+):
+    def cut(_, rest):
+        if 0 < len(rest) <= 100 and len(server.asked("networkpolicies", watch=True)) == 1:
+            raise ending("")
+
+    server.cut = cut
+    async with watching() as daemon:
+        server.put("networkpolicies", policy("x", "p"))
+        await trio.sleep(5)
+    assert len(server.asked("networkpolicies", watch=True)) == 2
+    assert list(daemon.of(Update)[-1].policies) == ["x/p"]
+    assert undisturbed(server, daemon)
+
+
+async def test_a_silently_dropped_watch_is_resumed_and_at_once_for_a_new_pod(
+    server, watching, autojump_clock
+):
+    async with watching() as daemon:
+        server.dropped_before = trio.current_time()
+        server.put("networkpolicies", policy("x", "p"))
+        await trio.sleep(reflector.WATCH_S[1] + api.WATCH_GRACE_S + reflector.TRIAL_S)
+        assert list(daemon.of(Update)[-1].policies) == ["x/p"]
+        server.dropped_before = trio.current_time()
+        server.put_pod("new")
+        assert await daemon.track("new") == ""
+    assert undisturbed(server, daemon)
+
+
+async def test_one_failed_request_is_no_outage(server, watching, autojump_clock):
+    async with watching() as daemon:
+        faults = [httpx.Response(502)]
+        server.fault = lambda name, _: faults.pop() if faults and name == "pods" else None
+        await trio.sleep(reflector.WATCH_S[1] + 5)
+    assert not faults
+    assert undisturbed(server, daemon)
+
+
+async def test_a_watch_that_does_not_open_again_is_an_outage(server, watching, autojump_clock):
+    async with watching() as daemon:
+        server.fault = lambda *_: trio.sleep_forever()
+        server.end_watch("pods", 503)
+        await trio.sleep(2 + reflector.RESUME_S + protocol.CONTACT_S)
+        assert daemon.contact.problem == "the API server does not answer"
+
+
+@pytest.mark.parametrize("status", [429, 500, 503, 504])
+async def test_a_throttled_list_continues_at_its_page(server, watching, autojump_clock, monkeypatch, status):
+    monkeypatch.setattr(api, "PAGE_ITEMS", 1)
+    for number in range(20):
+        server.put_pod(f"pod{number}")
+    faults = cycle([httpx.Response(status, headers={"Retry-After": "1"}), None])
+    server.fault = lambda _, query: next(faults) if "continue" in query else None
+    async with watching() as daemon:
+        await trio.sleep(20)
+    pages = [int(query.get("continue", 0)) for _, query in server.asked("pods", watch=False)]
+    assert (pages, daemon.contact) == (sorted([0, *range(1, 21), *range(1, 21)]), Contact(0.0))
+
+
+async def test_huge_objects_are_listed_in_smaller_pages(server, watching, autojump_clock, monkeypatch):
+    monkeypatch.setattr(api, "PAGE_MAX_BYTES", 1000)
+    for name in "abc":
+        server.put_pod(name, status={"message": "x" * 2000})
+    server.put("networkpolicies", policy("x", "p", ingress=[{"from": [{"podSelector": {}}]}]))
+    async with watching() as daemon:
+        assert len(daemon.of(Update)[0].peers) == 4
+    assert server.asked("pods", watch=False)[-1][1]["limit"] == "1"
 
 
 async def test_a_server_that_hangs_is_noticed_and_the_rules_are_as_old_as_its_last_word(
@@ -294,7 +400,7 @@ async def test_a_server_that_hangs_is_noticed_and_the_rules_are_as_old_as_its_la
     watch = server._watch
     server._watch = lambda name, query: watch(name, {**query, "timeoutSeconds": "1000000"})
     async with watching() as daemon:
-        await trio.sleep(reflector.WATCH_S[1] + api.WATCH_GRACE_S)
+        await trio.sleep(reflector.WATCH_S[1] + reflector.TRIAL_S + 2 * api.WATCH_GRACE_S)
     first = next(each for each in daemon.of(Contact) if "does not answer" in each.problem)
     assert reflector.WATCH_S[0] < first.age_s < math.inf
 
@@ -312,14 +418,22 @@ async def test_a_replaced_token_is_used_without_a_restart(server, watching, auto
         assert daemon.contact == Contact(0.0)
 
 
-async def test_an_object_that_cannot_be_understood_keeps_the_last_rules(server, watching, autojump_clock):
-    server.put("networkpolicies", policy("x", "p"))
-    async with watching() as daemon:
-        selector = {"matchExpressions": [{"key": "app", "operator": "Like"}]}
+@pytest.mark.parametrize("listed", [True, False])
+async def test_odd_objects_delay_no_other_pod(server, watching, autojump_clock, listed):
+    def put():
+        selector = {"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "app", "operator": "Like"}]}
         server.put("networkpolicies", policy("x", "p", podSelector=selector))
-        await trio.sleep(10)
-    assert "Like" in daemon.contact.problem
-    assert len(daemon.of(Update)) == 1
+        server.put_pod("odd", spec={"containers": "none"})
+
+    if listed:
+        put()
+    async with watching() as daemon:
+        put()
+        server.put_pod("new", spec={"containers": None})
+        assert await daemon.track("new") == ""
+        assert daemon.of(Update)[-1].pods["new.x.pod"].policies == ()
+        assert await daemon.track("odd")
+    assert undisturbed(server, daemon)
 
 
 @pytest.mark.parametrize("late", ["pods", "namespaces", "networkpolicies"])
