@@ -113,7 +113,9 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     judges = [policy.judge, kubernetes.verdicts.judge]
     diagnose = DiagnoseFeature(
         Doctor(cluster, hosts.mtu_watch, monitor.local_checks),
-        Context(cluster, services.service_table, served, dns.resolver, monitor.prober, judges),
+        Context(
+            cluster, services.service_table, served, dns.resolver, monitor.prober, judges, policy.judge_call
+        ),
     )
     conflicts = ConflictsFeature(cluster)
     docker = DockerFeature(

@@ -21,11 +21,16 @@ EXAMINED_MAX = 3
 
 
 async def first_fault(
-    trace: Trace, ids: Sequence[EndpointId], port: int, port_closed: Callable[[Fault, list[int]], Fault]
+    trace: Trace,
+    ids: Sequence[EndpointId],
+    port: int,
+    port_closed: Callable[[Fault, list[int]], Fault],
+    *,
+    from_source: bool = False,
 ) -> Fault | None:
     """Examine the paths to some backends' ``port``, until one has a fault that stops traffic.
 
-    The paths start at a service's client. Behind a published port, each backend's own host probes it instead.
+    With ``from_source``, the paths start at the client. Otherwise each backend's own host probes it.
     ``port_closed`` gets a fault of the port and the backend's open ports, and adds the port mapping to it.
     """
     cluster, found = trace.cluster, list[Fault]()
@@ -33,7 +38,7 @@ async def first_fault(
         if (endpoint := cluster.endpoints.get(id_)) is None:
             continue
         end, sockets = end_of(cluster, id_, trace.family), trace.request.inside.get(id_.hex(), Survey())
-        source = trace.source if trace.service else end
+        source = trace.source if from_source else end
         from_id = bytes.fromhex(source.id)
         if from_id in cluster.endpoints and (fault := barred(cluster, from_id, id_)):
             return fault

@@ -142,6 +142,8 @@ def _banned_host(leg: Leg) -> Found:
 
 
 def _is_diverted(leg: Leg) -> bool:
+    if leg.way.path.proxied and leg.seen.change == "dnat" and not leg.place.inside:
+        return False
     return (leg.stalled or leg.strict) and bool(leg.seen.changed) and leg.seen.change not in leg.harmless
 
 

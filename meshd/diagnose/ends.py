@@ -4,13 +4,15 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from meshd.diagnose import backends, policy, published, services, targets
+from meshd.diagnose import backends, kubeservices, policy, published, services, targets
 from meshd.diagnose.requests import Ends, Replica, TraceRequest
 from meshd.diagnose.targets import Context, Trace, end_of, is_ours, packed, same_container
 from meshd.dns.zone import DOMAIN
 from meshd.model import EndpointId, text_ip
 from meshd.networks import networks
 from meshd.plan import names
+from meshd.policy.kubeservices import Call
+from meshd.policy.selectors import TCP
 from meshd.state import pods
 from meshd.state.compose import origin
 
@@ -19,6 +21,8 @@ async def ends(context: Context, source: str, target: str, port: int | None = No
     """Resolve the two ends of a trace. With ``port``, also find its servers. Raises NotFound, Conflict."""
     trace = await targets.resolve(context, TraceRequest(source, target, port or 0), any_replica=True)
     found = await _describe(trace)
+    if isinstance(call := await kubeservices.locate(trace), Call):
+        return _with_backends(trace, call, found)
     if port is None or trace.target.id:
         return found
     entry, cluster = await published.locate(trace, ask=False), context.cluster
@@ -28,6 +32,15 @@ async def ends(context: Context, source: str, target: str, port: int | None = No
     active = [each.id for each in services.active(trace) if port in trace.tcp_ports]
     behind = [end_of(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
     return replace(found, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0)))
+
+
+def _with_backends(trace: Trace, call: Call, found: Ends) -> Ends:
+    """Add a Kubernetes Service's first TCP port and, if a port is traced, its backends."""
+    ports = (each.called.first for each in call.ways if each.called.protocol == TCP)
+    pods_behind = kubeservices.pods(trace, call) if trace.port else {}
+    local = [end for end in pods_behind if end.host == trace.cluster.me.hex()][: backends.EXAMINED_MAX]
+    replicas = [Replica(end, way.ports.first) for end, way in pods_behind.items() if way.direct]
+    return replace(found, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
 
 
 async def _describe(trace: Trace) -> Ends:

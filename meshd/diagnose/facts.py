@@ -324,6 +324,7 @@ class Path(msgspec.Struct, frozen=True):
     # The (address, port) pairs to which the source's host DNATs the probes: a service's backends, or meshd's
     # name server.
     translated: tuple[tuple[str, int], ...] = ()
+    proxied: bool = False  # that DNAT is kube-proxy's, so it is no fault
     upstream: tuple[str, ...] = ()  # for DNS probes, the resolvers to which the source's host relays them
     looped: bool = False  # both ends are in one network namespace, so the probes use its loopback interface
     # If the path is only one part of the user's trace: the command that repeats that trace.

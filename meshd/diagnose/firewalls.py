@@ -9,6 +9,7 @@ from meshd.diagnose import ownrules
 from meshd.diagnose.facts import Rule, Seen
 from meshd.diagnose.faults import Cause, Fault, Place
 from meshd.diagnose.legs import Leg, Traffic
+from meshd.state import kubeservices
 
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "security"))}
@@ -22,6 +23,8 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "
             why, remedy = ownrules.explain(rule, seen.dropped)
             detail = f"meshd on {place} drops {what}: {why} ({seen.dropped})"
             yield place.fault(Cause.FIREWALL, detail, hint=remedy)
+    elif _is_kube_proxy(rule):
+        yield _by_kube_proxy(place, f"drops {what}: {seen.dropped}")
     elif seen.dropped:
         if rule is not None and not rule.handle:
             hint = f"accept {traffic.label}{' and DNS' * traffic.with_dns} in that chain"
@@ -32,6 +35,8 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "
 
 def changed(leg: Leg, traffic: Traffic) -> Fault:
     """Report the other program's rule that rewrote or diverted the probes."""
+    if _is_kube_proxy(leg.seen.changed_by):
+        return _by_kube_proxy(leg.place, f"forwards {leg.what}, and they fail further on: {leg.seen.changed}")
     detail = f"{leg.place} rewrites or diverts {leg.what}: {leg.seen.changed}"
     hint = f"delete that rule, or exempt {traffic.label} from it"
     return leg.place.fault_line(Cause.FIREWALL, detail, _accept(leg.seen.changed_by, traffic), hint)
@@ -71,7 +76,22 @@ def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iter
             f"{leg.place} drops {leg.packets}: {which} of chain {rule.chain} in table {rule.table} of "
             f"{rule.family} is the likely cause, because its counter rose while the probes were sent"
         )
-        yield leg.place.fault_line(Cause.FIREWALL, detail, _accept(rule, traffic), hint)
+        if _is_kube_proxy(rule):
+            yield _by_kube_proxy(leg.place, detail.removeprefix(f"{leg.place} "))
+        else:
+            yield leg.place.fault_line(Cause.FIREWALL, detail, _accept(rule, traffic), hint)
+
+
+def _is_kube_proxy(rule: Rule | None) -> bool:
+    return rule is not None and (
+        rule.table == kubeservices.TABLE or bool(kubeservices.CHAIN.match(rule.chain))
+    )
+
+
+def _by_kube_proxy(place: Place, what: str) -> Fault:
+    """Report one of kube-proxy's rules. It only carries out a Service's definition, and must stay."""
+    remedy = "check the Service, and trace its backends; to list them: kubectl get endpointslices -A"
+    return Fault(Cause.BACKENDS, f"kube-proxy on {place} {what}", place.host, remedy)
 
 
 def _accept(rule: Rule | None, traffic: Traffic) -> str:

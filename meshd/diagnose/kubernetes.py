@@ -1,7 +1,9 @@
 """The checks of `meshctl doctor` for Kubernetes nodes. Skipped if there are no pods and no pod network."""
 
 import os
+import socket
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from meshd.model import NetworkId, text_first
 from meshd.plan import names
@@ -9,6 +11,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import OK, WARN, Finding
 from meshd.runtime.tables import Tables
 from meshd.state import pods
+from meshd.state.kubeservices import IPVS_DEVICE
 from meshd.state.networks.kubernetes import is_kubernetes
 
 HOSTS_NAMED = 5
@@ -33,6 +36,18 @@ def checks(cluster: Cluster) -> Iterator[Finding]:
     if pod_networks or unfit:
         yield _bridge_netfilter(cluster)
         yield _loopback(PLUGIN_DIRS)
+        yield from _proxy_mode()
+
+
+def _proxy_mode() -> Iterator[Finding]:
+    with suppress(OSError):  # there is no such device
+        socket.if_nametoindex(IPVS_DEVICE)
+        detail = (
+            f"kube-proxy's ipvs mode (device {IPVS_DEVICE}) is not supported with NetworkPolicy or meshd's "
+            "policy, which misjudge calls through Services; set its mode to nftables or iptables, and then "
+            "reboot this node or run kube-proxy --cleanup"
+        )
+        yield Finding("Kubernetes kube-proxy", WARN, detail)
 
 
 def _ordinary_networks_with_pods(tables: Tables) -> list[str]:

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from msgspec.structs import replace
 
 from meshd import shell
-from meshd.diagnose import causes, collect
+from meshd.diagnose import causes, collect, kubeservices
 from meshd.diagnose.checks import follow
 from meshd.diagnose.evidence import TRANSLATED_MAX
 from meshd.diagnose.facts import End, Path, Seen
@@ -24,6 +24,7 @@ from meshd.dns import outage
 from meshd.dns.server import ALARM
 from meshd.dns.zone import DOMAIN
 from meshd.plan.names import DOCKER_RESOLVER, NAME_PORT, NAME_SERVERS
+from meshd.policy.kubeservices import Call
 
 MESHD = NAME_SERVERS[0]
 RESULTS = {
@@ -50,10 +51,22 @@ async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
         onward = {source.id: replace(inside, seen={"out": forwarded, "in": answers})} if upstream else {}
         path = replace(path, target=End("", upstream or local), inside=onward)
         via = f" ({local} forwards to {upstream})" if upstream and not fault else ""
+    elif isinstance(call := await kubeservices.locate(trace), Call):
+        fault = await _cluster_dns(trace, call, lookup)
     path = replace(path, target=End(f"its resolver {path.target.ip}", path.target.ip))
     fault = fault or await _resolver(trace, path, lookup)
     joint = "; the cause is unknown:" if fault.certainty is Certainty.SYMPTOM else ":"
     return replace(fault, detail=f"{source.name} cannot resolve {lookup.name}{joint} {fault.detail}{via}")
+
+
+async def _cluster_dns(trace: Trace, call: Call, lookup: Lookup) -> Fault:
+    """Find out why a resolver that is a Kubernetes Service does not answer."""
+    result, host = f"its resolver, {call.title}, {RESULTS[lookup.answer]}", trace.source.host_name
+    if lookup.answer == "unknown":
+        return Fault(Cause.NAME, result, host, "check the name and its DNS record")
+    remedy = f"read the logs of its backends: {call.backends(trace.cluster)}"
+    unknown = Fault(Cause.NAME, result, host, remedy, certainty=Certainty.SYMPTOM)
+    return best(await kubeservices.diagnose(trace, call)) or unknown
 
 
 async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:

@@ -69,7 +69,8 @@ class Ends(msgspec.Struct, frozen=True):
     ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
     If the source is a client outside the cluster, the trace waits ``watch_s`` seconds for its connections.
     ``behind`` has endpoints on this host to which the target, a service or a published port, forwards.
-    ``replicas`` is empty unless the target has several. Each must then be traced by its id or address.
+    ``replicas`` is empty unless the target has several, or is a Kubernetes Service. Each must then be
+    traced by its id or address.
     ``addresses`` has the addresses of the endpoints or services with the target's name, on all networks.
     """
 

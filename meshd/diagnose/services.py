@@ -55,7 +55,9 @@ async def _search(trace: Trace, service: Service) -> Fault | None:
     def port_closed(fault: Fault, open_ports: list[int]) -> Fault:
         return backends.with_mapping(cluster, fault, service, trace.port, to, open_ports)
 
-    return await backends.first_fault(trace, [each.id for each in active(trace)], to, port_closed)
+    return await backends.first_fault(
+        trace, [each.id for each in active(trace)], to, port_closed, from_source=True
+    )
 
 
 def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Finding]:

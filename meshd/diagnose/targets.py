@@ -1,7 +1,7 @@
 """Resolves the two arguments of a trace, once, into the ``Trace`` that all later stages work on."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address, ip_network
 from operator import attrgetter
 from typing import NamedTuple
@@ -22,6 +22,7 @@ from meshd.monitor.prober import Prober
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.served import Served
+from meshd.policy.kubeservices import Call
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
 from meshd.runtime.tables import Tables
@@ -31,7 +32,7 @@ from meshd.state import compose
 from meshd.state.labels import Labels
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.state.networks import vips
-from meshd.state.rulings import Judge
+from meshd.state.rulings import Judge, Ruling
 from meshd.swim.members import State
 
 SEARCHED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop; this takes 2 ms
@@ -47,6 +48,7 @@ class Context(NamedTuple):
     resolver: Resolver
     prober: Prober
     judges: Sequence[Judge]  # one for each feature that enforces a network policy
+    judge_call: Callable[[Call, str], Awaitable[Ruling]]  # by all policies, for a Kubernetes Service
 
 
 class Trace(NamedTuple):

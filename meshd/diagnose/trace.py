@@ -1,7 +1,8 @@
 """Runs `meshctl trace`, as one pipeline:
 
     targets.py     resolves the two arguments
-    the stages     policy, the source's path, then a service's backends or the host with a published port
+    the stages     policy, the source's path, then a service's backends or the host with a published port;
+                   for a Kubernetes Service, kubeservices.py takes their place
       collect.py   asks a path's hosts for their evidence (evidence.py)
       path.py      checks the path's ends, and each leg between them (legs.py, checks.py)
     faults.py      ranks the faults, and builds the verdict
@@ -17,6 +18,7 @@ from meshd.diagnose import (
     clients,
     collect,
     faults,
+    kubeservices,
     lanaddress,
     lookup,
     paused,
@@ -31,6 +33,7 @@ from meshd.diagnose.path import examine, outcome
 from meshd.diagnose.requests import TraceRequest
 from meshd.diagnose.targets import Context, Trace
 from meshd.errors import BadRequest, NotFound
+from meshd.policy.kubeservices import Call
 
 
 async def diagnose(context: Context, request: TraceRequest) -> Verdict:
@@ -42,7 +45,11 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
     answered = request.reply is not None and request.reply.answer == "answered"
     entry = await published.locate(trace, ask=not answered)
-    found = [*_ends(trace), *lanaddress.diagnose(trace, answered=answered), *await policy.diagnose(trace)]
+    call = None if entry and entry.publisher else await kubeservices.locate(trace)
+    if isinstance(call, Call):
+        return faults.verdict([*_ends(trace), *await kubeservices.diagnose(trace, call)])
+    found = [*_ends(trace), *filter(None, [call])]
+    found += [*lanaddress.diagnose(trace, answered=answered), *await policy.diagnose(trace)]
     found += [] if best(found) else await _follow(trace, entry, answered=answered)
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind

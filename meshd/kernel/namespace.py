@@ -47,6 +47,7 @@ from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import AddressCriteria
 from meshd.plan.objects import Dump, Kernel, Link, PeerDevice, Route
 from meshd.plan.rulesets import Ruleset
+from meshd.state import kubeservices
 
 
 class Namespace:
@@ -154,6 +155,14 @@ class Namespace:
         The result is a list, which is empty if this cluster has no such veth. Raises KernelError.
         """
         return self._container_devices.ends_at(pid, ifname, names.alias_prefix(cluster_mark))
+
+    def kube_proxy(
+        self, source: bytes, destination: bytes, protocol: int, port: int
+    ) -> kubeservices.Forwarding:
+        """Say what kube-proxy's rules do with a call. Any thread may ask. Raises KernelError."""
+        from meshd.kernel.firewall import kubeproxy
+
+        return kubeproxy.forwarding(source, destination, protocol, port)
 
     def links_exist(self, names: Iterable[str]) -> set[str]:
         """Return those of ``names`` that are devices in this namespace. Raises KernelError."""

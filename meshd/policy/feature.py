@@ -12,7 +12,17 @@ from meshd.endpoints.adoption import Adoption
 from meshd.feature import Feature, Metric
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.plan import names
-from meshd.policy import barrier, denied, domains, enforceable, newrules, propagation, records, requests
+from meshd.policy import (
+    barrier,
+    denied,
+    domains,
+    enforceable,
+    kubeservices,
+    newrules,
+    propagation,
+    records,
+    requests,
+)
 from meshd.policy.apply import routes as apply
 from meshd.policy.apply.context import ApplyContext
 from meshd.policy.connections import Connections
@@ -27,7 +37,7 @@ from meshd.policy.others import OtherPolicy
 from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
 from meshd.policy.routes import ROUTES
-from meshd.policy.scenes import judge_flow
+from meshd.policy.scenes import judge_call, judge_flow
 from meshd.policy.served import owner_labels, served
 from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
@@ -92,6 +102,11 @@ class PolicyFeature(Feature):
     async def judge(self, flow: Flow) -> Ruling | None:
         """Give `meshctl trace` the policy's verdict on a flow."""
         return await judge_flow(self.policy_ctx, flow)
+
+    async def judge_call(self, call: kubeservices.Call, source: str) -> Ruling:
+        """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
+        found, remedy = await judge_call(self.policy_ctx, self.other, call, source)
+        return Ruling(found.allowed, found.reason, remedy)
 
     metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
         Metric(
@@ -176,6 +191,7 @@ class PolicyFeature(Feature):
                 Job(recorder.read),
             ],
             queries=[
+                kubeservices.QUERY.answered_by(lambda asked: kubeservices.answer(cluster.kernel, asked)),
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
                 denied.QUERY.answered_by(

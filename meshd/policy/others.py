@@ -17,6 +17,7 @@ class Flows(NamedTuple):
     sources: Sequence[str]
     destinations: Sequence[str]
     ports: Ports
+    directions: tuple[str, ...] = ("egress", "ingress")  # only one, if NAT lies between the two ends
 
 
 class Opinion(NamedTuple):
@@ -25,6 +26,7 @@ class Opinion(NamedTuple):
     allowed: bool
     reason: str  # a whole sentence without its full stop
     policies: tuple[str, ...] = ()  # the names of the policies that decide
+    remedy: str = ""  # how to allow a denied flow, in words
 
 
 class OtherPolicy(Protocol):

@@ -5,19 +5,21 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+import trio
 
 from meshd.dns.server import Resolver
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.hosts import queries
-from meshd.model import Endpoint, Isolation, NetworkId, Rule, text_ip
+from meshd.model import Endpoint, Isolation, NetworkId, Rule, text_first, text_ip
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
-from meshd.policy import domains, requests, spelling
+from meshd.policy import domains, kubecalls, kubeservices, requests, spelling
 from meshd.policy.context import PolicyContext
 from meshd.policy.decide import Policy
 from meshd.policy.examine import FlowEnd, Outcome, PolicySnapshot, explain, short_id, unmatched_note
+from meshd.policy.kubeservices import Call, Way
 from meshd.policy.newrules import CAPABILITY
-from meshd.policy.others import Flows, OtherPolicy
+from meshd.policy.others import Flows, Opinion, OtherPolicy
 from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Entry, Policies
 from meshd.policy.selectors import (
@@ -36,7 +38,7 @@ from meshd.policy.selectors import (
     prefix_of,
 )
 from meshd.policy.suggest import Suggester
-from meshd.policy.unmatched import advice, keyword_note, no_match, unmatched
+from meshd.policy.unmatched import advice, keyword_note, no_match, service_advice, unmatched
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import labels
@@ -44,6 +46,7 @@ from meshd.state.internet import host_addresses
 from meshd.state.rulings import Flow, Ruling
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
+COUNTED_MAX = 32  # the backends of a larger Service are judged only as a whole
 
 
 class Judgement(msgspec.Struct, frozen=True):
@@ -136,6 +139,8 @@ async def judge_with_lookups(
     if isinstance(asked := _question(ctx, source, destination, port, network, future=future), Judgement):
         return asked
     id_, scene, ends, ports = asked
+    if other.covers(id_) and (call := await _service_call(ctx.cluster, id_, scene, ends, ports)):
+        return (await judge_call(ctx, other, call, source))[0]
     service = scene.policy.services.get(ends[0].value) if ends[0].form is Form.NAME_OR_SERVICE else None
     meant = [ends[0], *([service.backends] if service else [])]
     callers = (
@@ -145,14 +150,90 @@ async def judge_with_lookups(
     )
     scene = scene._replace(resolved=await _resolved(ctx.cluster, ctx.policies, id_, callers, ends[1]))
     own = _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
-    if not other.covers(id_) or (opinion := await other.test(id_, _flows(scene, ends, ports))) is None:
+    if not other.covers(id_):
+        return own
+    found = _combined(
+        own, await other.test(id_, _flows(scene, ends, ports)), f"{source} to {destination}, {ports}"
+    )
+    absent = unmatched(ends, scene.endpoints, scene.policy.services)
+    if found.allowed and absent and other.is_active():
+        raise NotFound(
+            f"the NetworkPolicy verdict is not known, because {absent[0]} does not run",
+            "meshd's own policy allows the flow; start the pod, and test again",
+        )
+    return found
+
+
+async def _service_call(
+    cluster: Cluster, network: NetworkId, scene: PolicySnapshot, ends: Sequence[Selector], ports: Ports
+) -> Call | None:
+    """Return the call, if the destination is a Kubernetes Service. Raises NotFound, Unavailable."""
+    source, called = ends
+    if called.form is Form.DOMAIN and (hint := service_advice(called.value)):
+        raise NotFound(
+            f"{called.value} is the name of a Kubernetes Service, which meshd does not resolve", hint
+        )
+    if called.form is not Form.PREFIX or prefix_of(called).num_addresses > 1:
+        return None
+    # A gateway's address stands for the hosts, which call Services from their own endpoints.
+    gateways = {ipaddress.ip_address(each.gateway).packed for each in scene.network.subnets}
+    sources = [each.peer.ip for each in scene.all_parties(source) if each.peer.ip not in gateways]
+    call = await kubeservices.find(cluster, network, sources, prefix_of(called)[0].packed, ports)
+    if call and source.form is Form.PREFIX and prefix_of(source).num_addresses > 1:
+        return call._replace(source_range=str(prefix_of(source)))
+    return call
+
+
+async def judge_call(
+    ctx: PolicyContext, other: OtherPolicy, call: Call, source: str
+) -> tuple[Judgement, str]:
+    """Judge a call to a Kubernetes Service by both policies, and say how to allow it. Raises Unavailable."""
+    cluster, scene = ctx.cluster, snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
+    if call.problem:
+        network = cluster.networks.display_name(call.network) or ""
+        return Judgement(False, f"{call.problem}; {call.remedy}", network), call.remedy
+    parties = {
+        text_ip(ip): FlowEnd(each.name, endpoint_peer(each, ip))
+        for each in scene.endpoints
+        for ip in each.ips
+    }
+
+    async def judge_ways(ways: Sequence[Way]) -> tuple[Judgement, str]:
+        outcomes: list[Outcome] = []
+        for way in ways:
+            outcomes += kubecalls.outcomes(scene, parties, call, way)
+            await trio.lowlevel.checkpoint()
+        own = _judgement(cluster, call.network, scene, outcomes, (None, None), ways[0].ports)
+        opinion = await other.test(call.network, kubecalls.flows(call, ways))
+        found = _combined(own, opinion, f"{source} to {call.backends(cluster)}")
+        return found, "; and ".join(filter(None, (found.remedy, opinion.remedy if opinion else "")))
+
+    found, remedy = await judge_ways(call.ways)
+    backends = sorted({each.backend for each in call.ways})
+    note = f"through {call.title}, which has {len(backends)} backend{'s' * (len(backends) > 1)}"
+    if not found.allowed and 1 < len(backends) <= COUNTED_MAX:
+        each, unknown = await queries.gather(
+            backends, lambda ip: judge_ways([way for way in call.ways if way.backend == ip])
+        )
+        denied = sorted(parties[ip].name if ip in parties else ip for ip in each if not each[ip][0].allowed)
+        if len(denied) == len(backends):
+            note += ", all denied"
+        elif denied and not unknown:
+            named = text_first(denied, kubeservices.NAMED_MAX)
+            note += f"; only the calls to {len(denied)} of them are denied: {named}"
+    return msgspec.structs.replace(found, reason=f"{found.reason} ({note})"), remedy
+
+
+def _combined(own: Judgement, opinion: Opinion | None, flow: str) -> Judgement:
+    """Add the other policy's opinion to meshd's own verdict. ``flow`` describes what was judged."""
+    if opinion is None:
         return own
     if not (allowed := own.allowed and opinion.allowed):
         reasons = [each.reason for each in (own, opinion) if not each.allowed]
     elif own.rules or own.audit or not opinion.policies:
         reasons = [own.reason, opinion.reason]
     else:  # meshd's own reason would say that neither end is isolated
-        reasons = [f"{source} to {destination}, {ports}: {opinion.reason}"]
+        reasons = [f"{flow}: {opinion.reason}"]
     return msgspec.structs.replace(
         own,
         allowed=allowed,

@@ -59,12 +59,22 @@ def no_match(network: str, selectors: Iterable[Selector]) -> str:
     return f"no endpoint on {network} matches {' or '.join(map(str, selectors))}"
 
 
+def service_advice(name: str) -> str:
+    """Say what to write in place of a Kubernetes Service's DNS name. Return "" for any other name."""
+    match name.split("."):
+        case [service, namespace, "svc"] | [service, namespace, "svc", *_, "local"]:
+            return f"give the Service's ClusterIP instead: kubectl -n {namespace} get service {service}"
+    return ""
+
+
 def advice(selector: Selector) -> str:
     """Return "; " and a tip if a selector looks like a common mistake, or else ""."""
     if selector.form is not Form.NAME_OR_SERVICE:
         return ""
     if selector.value in ("all", "any"):
         return "; to select everything, write *"
+    if hint := service_advice(selector.value):
+        return f"; {hint}"
     if "." in selector.value:
         return (
             f"; for a DNS name, write {DOMAIN_PREFIX}{selector.value}, and for an endpoint, "

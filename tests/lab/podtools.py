@@ -45,7 +45,8 @@ def proxy_rules(pods, node_port_backend):
         backend = node_port_backend.ips[family]
         target = f"[{backend}]:{PORT}" if family else f"{backend}:{PORT}"
         rules.append(
-            f"meta l4proto {{ tcp, udp }} th dport {NODE_PORT} meta mark set mark | 1 dnat {ip} to {target}"
+            f"fib daddr type local meta l4proto {{ tcp, udp }} th dport {NODE_PORT} "
+            f"meta mark set mark | 1 dnat {ip} to {target}"
         )
     return f"""table inet proxy {{
         chain services {{ {"; ".join(rules)}; }}

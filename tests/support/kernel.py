@@ -10,6 +10,7 @@ from meshd.plan.changes.ops import PutLink
 from meshd.plan.host.bridges import DeviceConfiguration, Nic
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.objects import Link
+from meshd.state import kubeservices
 
 REFUSED_BY_KERNEL = KernelError("device mh", errno=95, words="operation not supported")
 
@@ -130,6 +131,9 @@ class FakeKernel:
 
     def ends_at(self, pid, ifname, cluster_mark):
         return [name for name, spec in self.links.items() if (spec.pid, spec.peer) == (pid, ifname)]
+
+    def kube_proxy(self, source, destination, protocol, port):
+        return kubeservices.Forwarding()
 
     def links_exist(self, names):
         there = {end for link, spec in self.links.items() for end in (link, spec.peer)}

@@ -67,7 +67,7 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
             mtu = ends["mtu"] if target["id"] else 0
             with progress("testing the path"):
                 reply = within(lambda: probe.try_path(*at, mtu, udp=udp))
-                if ends.get("port") and reply["answer"] == "answered":  # the target is a service
+                if ends.get("port") and not udp and reply["answer"] == "answered":  # the target is a service
                     reply |= within(lambda: probe.try_backends(*at))
                 elif target["id"] and port and not udp and reply["answer"] == "answered":
                     reply |= {"ignored": True} if within(lambda: probe.is_ignored(*at)) else {}

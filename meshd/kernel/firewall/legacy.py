@@ -140,7 +140,7 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
     reported as rule number 0.
     """
     found = {}
-    for family, place, rule, packed in _listed("raw", "mangle", TABLE):
+    for family, place, rule, packed in listed("raw", "mangle", TABLE):
         if rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
             (found[*place, rule.by_address],) = _PACKETS.unpack_from(packed, family.size - _PACKETS.size)
     return found
@@ -148,12 +148,12 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
 
 def extensions() -> Iterator[tuple[Place, Rule, str, bytes]]:
     """Yield the name and the packed settings of every match and target."""
-    for family, place, rule, packed in _listed("raw", "mangle", "nat", TABLE, "security"):
-        for name, settings in _matches(packed, family.size, len(packed)):
+    for family, place, rule, packed in listed("raw", "mangle", "nat", TABLE, "security"):
+        for name, settings in matches(packed, family.size, len(packed)):
             yield place, rule, name, settings
 
 
-def _listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
+def listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
     """Yield the rules of these tables in both families, parsed and packed."""
     for family in FAMILIES:
         for table in tables:
@@ -240,10 +240,10 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
             int.from_bytes(entries[start : start + size]) for start in range(at, interfaces, size)
         )
         protocol_or_flags = any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
-        matches = {name for name, _ in _matches(entries, at + family.size, at + target_at)}
+        used = {name for name, _ in matches(entries, at + family.size, at + target_at)}
         name, verdict = _extension(entries, at + target_at)
-        certain = not (source_mask or protocol_or_flags) and matches <= _SILENT
-        by_address = bool(source_mask or destination_mask or "set" in matches) and not protocol_or_flags
+        certain = not (source_mask or protocol_or_flags) and used <= _SILENT
+        by_address = bool(source_mask or destination_mask or "set" in used) and not protocol_or_flags
         into, out = into[: len(into_mask.rstrip(b"\0"))], out[: len(out_mask.rstrip(b"\0"))]
         yield (
             at,
@@ -252,7 +252,8 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         at += length
 
 
-def _matches(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
+def matches(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the packed settings of each match or target between two offsets."""
     while at < end:
         length, name, _ = _EXTENSION.unpack_from(entries, at)
         yield frames.text(name), entries[at + _EXTENSION.size : at + length]

@@ -365,7 +365,7 @@ async def test_one_failed_request_is_no_outage(server, watching, autojump_clock)
 
 async def test_a_watch_that_does_not_open_again_is_an_outage(server, watching, autojump_clock):
     async with watching() as daemon:
-        server.fault = lambda *_: trio.sleep_forever()
+        server.fault = lambda *_: trio.Event().wait()
         server.end_watch("pods", 503)
         await trio.sleep(2 + reflector.RESUME_S + protocol.CONTACT_S)
         assert daemon.contact.problem == "the API server does not answer"
