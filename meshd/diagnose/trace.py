@@ -48,8 +48,9 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
     call = None if entry and entry.publisher else await kubeservices.locate(trace)
     if isinstance(call, Call):
         return faults.verdict([*_ends(trace), *await kubeservices.diagnose(trace, call)])
-    found = [*_ends(trace), *filter(None, [call])]
-    found += [*lanaddress.diagnose(trace, answered=answered), *await policy.diagnose(trace)]
+    found = [*_ends(trace), *lanaddress.diagnose(trace, answered=answered)]
+    # If the target may be a Service, the policies' verdicts on its address mean nothing.
+    found += [call] if call else await policy.diagnose(trace)
     found += [] if best(found) else await _follow(trace, entry, answered=answered)
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind

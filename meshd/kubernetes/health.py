@@ -94,7 +94,7 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             stale = STALE(summary, "restore this node's access to the API server")
     cluster.alarms.update(STALE, stale)
     faults |= _faults(cluster, enforcer)
-    for subject in ("kernel", "module", "unknown", "nameless", "labels"):
+    for subject in ("kernel", "module", "policies", "unknown", "nameless", "labels"):
         if subject in faults:
             summary, hint, remedy = faults[subject]
             cluster.alarms.report(FAULTY(summary, hint, remedy=remedy, subject=subject))
@@ -110,6 +110,9 @@ def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tupl
         yield "kernel", (summary, "to see the difference", shell.meshctl("diff"))
     if enforcer.tables.isolated and not cluster.bridge_netfilter:
         yield "module", (f"{NO_BRIDGE_NETFILTER}, so isolated pods are cut off", "", LOAD_MODULE)
+    if odd := [f"{key} {each.problem}" for key, each in sorted(pods.rules.policies.items()) if each.problem]:
+        hint = "correct or simplify the policy; if it uses a newer Kubernetes feature, upgrade meshd"
+        yield "policies", (f"NetworkPolicy {text_first(odd, NAMED_MAX)}", hint, "")
     running = {each.pod: pods.entry(each) for each in pods.interfaces.values() if each.ips}
     if unknown := sorted(key for key, entry in running.items() if entry is None):
         summary = (

@@ -75,6 +75,9 @@ class Policy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ingress: tuple[Rule, ...] | None = None
     egress: tuple[Rule, ...] | None = None
+    # What the watcher could not translate, as the predicate of a sentence. The rules above already account
+    # for it, so a daemon that does not know this field enforces the same.
+    problem: str = ""
 
 
 class LocalPod(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -55,6 +55,7 @@ class SideVerdict(msgspec.Struct, frozen=True):
     allowed: bool
     # The policies that allow the flow, or else those that isolate the pod. Empty if its rules are unknown.
     policies: tuple[str, ...]
+    problem: str = ""  # about one of those policies that could not be translated
 
 
 # The answer has the first flow that is denied, or else one that is allowed for each side with isolated pods.
@@ -84,8 +85,8 @@ class Verdicts:
     async def judge(self, flow: Flow) -> Ruling | None:
         """Judge the flow that `meshctl trace` probes.
 
-        A flow to an address outside the network gets no denial, because it may be a ClusterIP: the rules then
-        apply to a backend that only kube-proxy knows.
+        A flow to an address that no endpoint has gets no denial. It may lead to a published port or one of
+        meshd's services, and the rules then apply to the container behind it.
         """
         end = flow.target or flow.source
         if end is None:
@@ -100,8 +101,8 @@ class Verdicts:
             return Ruling(True, self._opinion(end.network, found).reason) if found else None
         if flow.target is None:
             return None
-        remedy = f"add an {denied[0].direction} rule for this flow to a NetworkPolicy that selects the pod"
-        return Ruling(False, self._opinion(end.network, denied).reason, remedy)
+        opinion = self._opinion(end.network, denied)
+        return Ruling(False, opinion.reason, opinion.remedy)
 
     async def test(self, network: NetworkId, flows: Sequence[Flows]) -> Opinion | None:
         """Judge flows, or return None if no pod among their ends is isolated. Raises Unavailable."""
@@ -109,14 +110,16 @@ class Verdicts:
         denied = [each for each in found if not each.allowed]
         if silent and not denied:
             hosts = self._cluster.host_names(silent)
-            unknown = f"the NetworkPolicy verdict is not known, because {hosts} did not answer"
-            if self.is_active() or found:
-                raise Unavailable(unknown, "see meshctl members, and try again")
-            return Opinion(True, unknown)
+            raise Unavailable(
+                f"the NetworkPolicy verdict is not known, because {hosts} did not answer or has no rules yet",
+                "see meshctl members and that host's status, and try again",
+            )
         return self._opinion(network, denied or found) if found else None
 
     async def answer(self, sides: list[Side]) -> list[SideVerdict]:
-        """Judge flows at this node's pods."""
+        """Judge flows at this node's pods. Raises Unavailable."""
+        if self._enforcer.pods and self._enforcer.pods.rules is None:
+            raise Unavailable("there are no NetworkPolicy rules yet")
         found: dict[int, SideVerdict] = {}
         for number, side in enumerate(sides):
             for each in _verdicts(pods, side) if (pods := self._enforcer.pods) else ():
@@ -171,18 +174,19 @@ class Verdicts:
         """Return the nodes' verdicts, and the nodes that did not answer."""
         cluster, sides = self._cluster, dict[HostId, list[Side]]()
         owners = self._owners(network) if self.covers(network) else {}
-        for sources, destinations, ports in flows:
+        for sources, destinations, ports, directions, masqueraded in flows:
             for direction, own, others in (
                 ("egress", sources, destinations),
                 ("ingress", destinations, sources),
             ):
                 by_host: dict[HostId, list[str]] = {}
-                for ip in own:
+                for ip in own if direction in directions else ():
                     if (endpoint := owners.get(ip)) and is_pod(endpoint):
                         by_host.setdefault(endpoint.host, []).append(ip)
                 for host, ips in by_host.items():
                     if host in cluster.members and CAPABILITY in cluster.members[host].facts.features:
-                        sides.setdefault(host, []).append(Side(direction, ips, [*others], ports))  # type: ignore[arg-type]
+                        side = Side(direction, ips, [*others], ports, masqueraded)  # type: ignore[arg-type]
+                        sides.setdefault(host, []).append(side)
         alive = sides.keys() & set(cluster.alive())
         answers, _ = await queries.gather(alive, lambda host: queries.ask(cluster, host, QUERY, sides[host]))
         found = [each for host in sorted(answers) for each in answers[host]]
@@ -205,7 +209,9 @@ class Verdicts:
             why = (
                 f"{pod} is isolated for {first.direction} by {_named(first.policies)}, and no rule allows it"
             )
-        return Opinion(False, f"{flow}, {first.ports}: {why}", first.policies)
+        remedy = f"add an {first.direction} rule for this flow to a NetworkPolicy that selects the pod"
+        why += f"; {first.problem}" if first.problem else ""
+        return Opinion(False, f"{flow}, {first.ports}: {why}", first.policies, remedy)
 
 
 def _named(policies: Sequence[str]) -> str:
@@ -224,6 +230,7 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
             continue
         permits = (each for key in isolating for each in pods.rules.permits(key))
         lists = {each.blocks for each in permits if each.direction == side.direction and each.blocks.edges}
+        problem = next((f"{key} {why}" for key in isolating if (why := pods.rules.policies[key].problem)), "")
         asked = _asked(side.ports, len(ip))
         for other in (each for cidr in side.remotes for each in _samples(cidr, lists, len(ip))):
             remote = Remote(other) if side.masqueraded else pods.remote(other)
@@ -239,7 +246,7 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
             named = [
                 key for key, ports in permitted.items() if not allowed or any(map(asked.overlaps, ports))
             ]
-            yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,))
+            yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,), problem)
 
 
 def _asked(ports: selectors.Ports, size: int) -> Ports:

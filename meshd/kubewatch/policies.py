@@ -2,15 +2,25 @@
 
 import hashlib
 import re
+from collections import Counter
+from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network, ip_network
+from itertools import accumulate
 from typing import NamedTuple
 
-from meshd.kubernetes import protocol
+from msgspec.structs import replace
+
+from meshd.kubernetes import blocks, protocol
+from meshd.kubernetes.ports import pieces, resolve
+from meshd.kubernetes.rules import permits_of
 from meshd.kubewatch import objects
 from meshd.kubewatch.selectors import Selector, in_namespace, requirements
 
-LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9])")
+LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9a-fA-F])")
 MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
+# Ports and overlapping ranges multiply, so one policy could otherwise use up the daemon's memory.
+ELEMENTS_MAX = 200_000
+PROBLEM_MAX_CHARS = 300
 
 
 class Translated(NamedTuple):
@@ -24,17 +34,49 @@ class Translated(NamedTuple):
 
 
 def translate(policy: objects.NetworkPolicy) -> Translated:
-    """Translate a policy. Rules of a direction that its policyTypes omit have no effect."""
-    spec, namespace = policy.spec, policy.metadata.namespace
-    types = spec.policy_types or (("Ingress", "Egress") if spec.egress else ("Ingress",))
+    """Translate a policy. If that is impossible, it still isolates its pods, but allows nothing."""
+    spec, namespace, why = policy.spec, policy.metadata.namespace, policy.problem
+    spec = replace(
+        spec, policy_types=spec.policy_types or (("Ingress", "Egress") if spec.egress else ("Ingress",))
+    )
+    try:
+        found = _translate(spec, namespace)
+        if any(count > ELEMENTS_MAX for count in accumulate(_elements(found.rules))):
+            why = f"its address ranges and ports need more than {ELEMENTS_MAX:,} nftables elements"
+    except ValueError as error:
+        why = str(error)
+    if why:
+        found = _translate(replace(spec, ingress=(), egress=()), namespace)
+        problem = f"allows nothing, because meshd cannot translate it ({why[:PROBLEM_MAX_CHARS]})"
+    else:
+        skipped = ", ".join(policy.unknown_fields)[:PROBLEM_MAX_CHARS]
+        problem = f"is enforced without the fields that meshd does not know ({skipped})" if skipped else ""
+    return found._replace(rules=replace(found.rules, problem=problem))
+
+
+def _elements(policy: protocol.Policy) -> Iterator[int]:
+    """Yield numbers that add up to about the elements that a policy needs (kubernetes/permissions.py)."""
+    ports = Counter[blocks.BlockList]()
+    for permit in permits_of(policy):
+        yield (count := len(permit.names) + sum(1 for _ in pieces(resolve(permit.ports, ()))))
+        ports[permit.blocks] += count
+    classes = {frozenset([each]) for each in ports}  # these have been counted
+    for _, lists in blocks.disjoint(ports):
+        yield 1 if lists in classes else sum(ports[each] for each in lists)
+        classes.add(lists)
+
+
+def _translate(spec: objects.PolicySpec, namespace: str) -> Translated:
+    """Translate the rules of the directions in policyTypes. Raises ValueError for an invalid CIDR."""
+    types = spec.policy_types
     groups: dict[str, Selector] = {}
 
     def rule(peers: tuple[objects.Peer, ...], ports: tuple[objects.Port, ...]) -> protocol.Rule:
         selectors = {_group_name(found): found for peer in peers if (found := _selector(peer, namespace))}
         groups.update(selectors)
-        blocks = tuple(_block(peer.ip_block) for peer in peers if peer.ip_block)
+        ranges = tuple(_block(peer.ip_block) for peer in peers if peer.ip_block)
         return protocol.Rule(
-            tuple(selectors), blocks if peers else protocol.ANYWHERE, tuple(map(_port, ports))
+            tuple(selectors), ranges if peers else protocol.ANYWHERE, tuple(map(_port, ports))
         )
 
     ingress = tuple(rule(each.sources, each.ports) for each in spec.ingress) if "Ingress" in types else None
@@ -45,7 +87,7 @@ def translate(policy: objects.NetworkPolicy) -> Translated:
 
 
 def _selector(peer: objects.Peer, namespace: str) -> Selector | None:
-    """Return the pods that a peer selects. None for an ipBlock, and for an unknown kind of peer."""
+    """Return the pods that a peer selects. None for an ipBlock, and for an empty peer."""
     if peer.namespace_selector is not None:
         return Selector(requirements(peer.namespace_selector), requirements(peer.pod_selector))
     if peer.pod_selector is not None:
@@ -73,7 +115,7 @@ def _block(block: objects.IpBlock) -> protocol.Block:
 def _cidr(text: str) -> str:
     """Return a range in its canonical form.
 
-    The API server also accepts host bits, IPv4 in IPv6 notation, and leading zeros in decimal numbers.
+    The API server also accepts host bits, IPv4 in IPv6 notation, and any number of leading zeros.
     """
     found = ip_network(LEADING_ZEROS.sub("", text), strict=False)
     if isinstance(found, IPv6Network) and (mapped := found.network_address.ipv4_mapped):

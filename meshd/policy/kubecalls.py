@@ -13,13 +13,16 @@ from meshd.policy.selectors import Ports
 
 def flows(call: Call, ways: Sequence[Way]) -> list[Flows]:
     """Return the flows that NetworkPolicy judges."""
-    destinations: dict[tuple[tuple[str, ...], Ports, str], set[str]] = {}
+    destinations: dict[tuple[tuple[str, ...], Ports, str, bool], set[str]] = {}
     for way in ways:
         address, ports = (call.address, way.called) if way.relayed else (way.backend, way.ports)
-        destinations.setdefault(((*way.sources,), ports, "egress"), set()).add(address)
+        destinations.setdefault(((*way.sources,), ports, "egress", False), set()).add(address)
+        masqueraded = bool(way.seen_as) and [*way.sources] != [way.seen_as]
         sources = (way.seen_as,) if way.seen_as else (*way.sources, *filter(None, [call.source_range]))
-        destinations.setdefault((sources, way.ports, "ingress"), set()).add(way.backend)
-    return [Flows(ips, sorted(to), ports, (side,)) for (ips, ports, side), to in destinations.items()]
+        destinations.setdefault((sources, way.ports, "ingress", masqueraded), set()).add(way.backend)
+    return [
+        Flows(ips, sorted(to), ports, (side,), nat) for (ips, ports, side, nat), to in destinations.items()
+    ]
 
 
 def outcomes(

@@ -20,7 +20,7 @@ from meshd.policy.selectors import Ports, protocol_name
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
-from meshd.state.kubeservices import NODE_PORTS, Forward, Forwarding
+from meshd.state.kubeservices import Forward, Forwarding
 from meshd.state.networks.kubernetes import is_kubernetes
 
 NAMED_MAX = 8
@@ -99,7 +99,8 @@ async def find(
     node_ips = {each.host: text_ip(ip) for each in nodes for ip in each.ips if len(ip) == len(address)}
     callers: dict[HostId | None, list[str]] = {}  # by their node, which is None outside the cluster
     for ip in (text_ip(each) for each in sources if len(each) == len(address)):
-        callers.setdefault(homes.get(ip) or next(_nodes_at(cluster, ip), None), []).append(ip)
+        own = None if ip in homes else next(_nodes_at(cluster, ip), None)  # the caller is a node itself
+        callers.setdefault(own or homes.get(ip), []).append(node_ips.get(own or b"", ip))
 
     entries = await _Search(cluster, address, ports, homes).entries(callers)
     if not (forwards := [each for entry in entries.values() for each in entry.forwards]):
@@ -160,9 +161,7 @@ class _Search(NamedTuple):
         if not clients:
             return found
         sample = next(client or callers[home][0] for home, client in clients.items())
-        # meshd knows only some addresses of each node.
-        nodes = owners or (cluster.alive() if self._port in NODE_PORTS else ())
-        for node, each in (await self._ask(dict.fromkeys(nodes, sample))).items():
+        for node, each in (await self._ask(dict.fromkeys(owners, sample))).items():
             if each.local:
                 return found | {home: _Entry(node, each.forwards, client) for home, client in clients.items()}
         if None in clients:  # an outside client may enter at any node, so this one stands for all
@@ -196,7 +195,8 @@ class _Search(NamedTuple):
 def _nodes_at(tables: Tables, ip: str) -> Iterator[HostId]:
     for id_, member in tables.members.items():
         facts = tables.hosts.get(id_)
-        if facts and id_ not in tables.forgotten and ip in (text_ip(facts.vtep), member.address.host):
+        own = (facts.vtep, *facts.nic_addresses) if facts else ()
+        if id_ not in tables.forgotten and ip in (member.address.host, *map(text_ip, own)):
             yield id_
 
 

@@ -18,6 +18,7 @@ class Flows(NamedTuple):
     destinations: Sequence[str]
     ports: Ports
     directions: tuple[str, ...] = ("egress", "ingress")  # only one, if NAT lies between the two ends
+    masqueraded: bool = False  # the sources are nodes' addresses, but the calls are their clients'
 
 
 class Opinion(NamedTuple):

@@ -4,7 +4,6 @@ import re
 
 import msgspec
 
-NODE_PORTS = range(30000, 32768)  # Kubernetes' default
 IPVS_DEVICE = "kube-ipvs0"  # has every Service's address in kube-proxy's ipvs mode
 TABLE = "kube-proxy"  # in its nftables mode
 # Its chains in the other modes. kubelet and kube-router use the same prefix for other names.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 import conda
+import oddobjects
 import pytest
 from ninepods import NinePods, runnable
 from realkubernetes import START_S, addresses, running
@@ -234,6 +235,95 @@ def test_generated_policies_are_enforced_with_iptables(cluster, nine, record_pro
         nine.set_policies()
         nine.settle("without policies", SYNC_S)
         nine.try_generated(range(3))
+
+
+@pytest.fixture(scope="module")
+def more_services(cluster, pods):
+    """Return the ClusterIPs of Services with all three pods of "shop", with none, and with a wrong port."""
+    made = {name: service("shop", name, "web") for name in ("all", "none", "wrong")}
+    made["all"]["spec"]["selector"] = {"in": "shop"}
+    made["none"]["spec"]["selector"] = {"pod": "none"}
+    made["wrong"]["spec"]["ports"][0]["targetPort"] = 81
+    cluster.kubectl("label", "pods", "-n", "shop", "--all", "in=shop")
+    path = "/api/v1/namespaces/shop/services"
+    return {name: cluster.call("POST", path, each)["spec"]["clusterIPs"] for name, each in made.items()}
+
+
+@pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
+@pytest.mark.parametrize("mode", ["iptables", "nftables"])
+def test_diagnosis_sees_through_services(cluster, pods, ask, nine, more_services, mode, family):
+    client, (near, far) = pods["shop/client"], cluster.nodes
+    web = pods["shop/web"].service_ips[family]
+    ips = {name: each[family] for name, each in more_services.items()}
+
+    def both_say(words, address, port=80, *, works):
+        def tested():
+            return cluster.control.meshctl("policy", "test", *arguments)
+
+        arguments = "client.shop.pod", address, "--port", str(port)
+        wait_for(f"policy test says {words!r}", SYNC_S, lambda: words in tested().stdout)
+        for done in (tested(), near.meshctl("trace", *arguments)):
+            assert (done.returncode == 0, words in done.stdout) == (works, True), done.stdout
+            assert "that rule" not in done.stdout
+
+    def guard(**spec):
+        return policy("shop", "guard", podSelector={"matchLabels": {"pod": "web"}}, **spec)
+
+    def change(name, field, value):
+        patch = [{"op": "replace", "path": f"/spec/{field}", "value": value}]
+        cluster.call("PATCH", f"/api/v1/namespaces/shop/services/{name}", patch)
+
+    with cluster.proxy(mode, cluster_cidr=True), ExitStack() as stack:
+        stack.callback(nine.set_policies)
+        nine.set_policies()
+        for node in cluster.nodes:
+            assert eventually(ask, node.ns, web, 80)
+        both_say("Service shop/all, which has 3 backends", ips["all"], works=True)
+        both_say("Service shop/none has no ready backend", ips["none"], works=False)
+        both_say("does not serve 8080/tcp, only 80/tcp", web, 8080, works=False)
+        assert "targetPort" in near.meshctl("trace", "client.shop.pod", ips["wrong"]).stdout
+        for name, field, wrong, right in (
+            ("none", "selector/pod", "none", "web"),
+            ("wrong", "ports/0/targetPort", 81, 8080),
+        ):
+            stack.callback(change, name, field, wrong)
+            change(name, field, right)
+            assert eventually(ask, client, ips[name], 80)
+
+        nine.set_policies(guard())
+        both_say("ingress by NetworkPolicy shop/guard", web, works=False)
+        both_say("1 of them are denied: web.shop.pod", ips["all"], works=False)
+        nine.set_policies(policy("shop", "quiet", policyTypes=["Egress"]))
+        both_say("egress by NetworkPolicy shop/quiet", web, works=False)
+        nine.set_policies(
+            policy("shop", "quiet", policyTypes=["Egress"], egress=[{"ports": [{"port": 8080}]}])
+        )
+        both_say("shop/quiet allows it", web, works=True)
+
+        # The backend's node sees the calling node's LAN address, but any other node masquerades the call.
+        block = {"cidr": f"{addresses(near)[family]}/{128 if family else 32}"}
+        nine.set_policies(guard(ingress=[{"from": [{"ipBlock": block}]}]))
+        for node in (far, near):
+            both_say("shop/guard", addresses(node)[family], NODE_PORT, works=node is far)
+            assert bool(ask(client, addresses(node)[family], NODE_PORT)) is (node is far)
+
+
+def test_odd_objects_neither_stop_the_watcher_nor_keep_pods_from_starting(cluster, nine):
+    node = cluster.nodes[0]
+    cluster.call("POST", "/api/v1/namespaces", {"metadata": oddobjects.metadata("odd")})
+    nine.set_policies(*oddobjects.policies())
+    pod = runnable(Party("odd", [], node.name, "odd"))
+    pod["metadata"] = oddobjects.metadata(oddobjects.LONG_NAME)
+    cluster.call("POST", "/api/v1/namespaces/odd/pods", pod)
+    cluster.kubectl("wait", "pods", "-n", "odd", "--all", "--for=condition=Ready", f"--timeout={SYNC_S}s")
+    state = node.get("kubernetes", "policy")
+    assert (state["problem"], len(state["policies"])) == ("", len(oddobjects.policies()))
+    wait_for("the alarms are updated", SYNC_S, lambda: "miss some labels" in str(node.status()["health"]))
+    assert "cannot translate" not in str(node.status()["health"])
+    node.wait_in_sync()
+    cluster.kubectl("delete", "pods", "-n", "odd", "--all")
+    nine.set_policies()
+    wait_for("the alarm ends", SYNC_S, lambda: policy_check(node)["state"] == "ok")
 
 
 class TestWithNftables:

@@ -17,9 +17,10 @@ from meshd.kernel.firewall.rulewalk import Ending, Packet
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses
 from meshd.model import text_ip
-from meshd.state.kubeservices import CHAIN, IPVS_DEVICE, NODE_PORTS, TABLE, Forward, Forwarding
+from meshd.state.kubeservices import CHAIN, IPVS_DEVICE, TABLE, Forward, Forwarding
 
 ABOUT = "reading kube-proxy's rules"
+NODE_PORTS = range(30000, 32768)  # Kubernetes' default
 # The chains that refuse calls to a Service without backends, and to an unused ClusterIP.
 IPTABLES_REFUSING = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES")
 NFT_REFUSING = ("service-endpoints-check", "nodeport-endpoints-check", "cluster-ips-check")

@@ -306,6 +306,18 @@ def test_a_connection_ends_when_its_client_leaves_the_group(site):
                 assert not select.select([receiver], [], [], 0.2)[0]
 
 
+def test_trace_sees_through_a_cluster_ip(site):
+    one, far = site.lab.hosts[0], site.pods["far"]
+    arguments = "client.shop.pod", far.service_ips[0], "--port", str(PORT)
+    site.enforce(far=CLOSED)
+    assert "ingress by NetworkPolicy shop/far" in one.meshctl("policy", "test", *arguments).stdout
+    site.enforce(far=Policy(only("client")))
+    with open_socket(far.ns, "", TCP) as server:
+        server.bind(("", PORT))
+        server.listen()
+        assert "client.shop.pod reaches Service" in one.json("trace", *arguments)["verdict"]
+
+
 def test_a_new_pod_is_isolated_at_once_and_inherits_nothing_from_its_namesake(site):
     one = site.lab.hosts[0]
     site.enforce(far=Policy(only("job")))

@@ -8,11 +8,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from meshd.errors import KernelError
 from meshd.kubernetes import health, link, saved
 from meshd.kubernetes.enforcer import OFF_MARKER, PodEnforcer
 from meshd.kubernetes.protocol import Block, LocalPod, PeerPod, Policy, Port, Rule, Untrack
+from meshd.model import text_ip
 from meshd.plan.elements import Usage
 from meshd.policy.chains import DENIED_S
+from meshd.state.kubeservices import Forward, Forwarding
 from meshd.state.rulings import Flow
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite
@@ -233,3 +236,72 @@ async def test_a_service_selects_a_pod_by_its_labels_until_enforcement_ends(node
     await node.ok("DELETE", "kubernetes/policy")
     assert node.pod().labels == ("io.kubernetes.pod.namespace=shop",)
     assert await backends() == []
+
+
+async def test_status_and_policy_test_name_an_untranslated_policy_until_it_is_corrected(node):
+    await node.add()
+    await node.update(policies={"shop/front": Policy((), problem="allows nothing")})
+    health.update_alarms(node.cluster, node.enforcer)
+    assert "NetworkPolicy shop/front allows nothing" in node.cluster.alarms[f"{health.FAULTY.code} policies"]
+    assert "shop/front allows nothing" in (await node.verdict("192.0.2.7"))["reason"]
+    await node.update(policies={"shop/front": FRONT})
+    health.update_alarms(node.cluster, node.enforcer)
+    assert not node.cluster.alarms.is_active(health.FAULTY, "policies")
+    assert (await node.verdict("192.0.2.7"))["allowed"]
+
+
+CLUSTER_IP = "10.96.0.10"
+TEST_SERVICE = f"policy/test?from={APP}&to={CLUSTER_IP}"
+
+
+async def with_service(node, *backends, protocol=6):
+    """Run "web" on host1, and "app" and "spare" on host2, which forwards the ClusterIP's port 53 to port 80."""
+    await node.add()
+    for name, uid in (("app", "5"), ("spare", "6")):
+        await node.add(name, uid, host=1)
+    ips = [text_ip(node.pod(f"{name}.shop.pod").ips[0]) for name in backends]
+    forwards = [Forward("shop/front", protocol, 53, ip, 80) for ip in ips or [""]]
+    node.world.hosts[1].kernel.kube_proxy = lambda *_: Forwarding(forwards)
+
+
+@pytest.mark.parametrize(
+    ("backends", "port", "allowed", "words"),
+    [
+        (["spare"], 53, True, "through Service shop/front"),
+        (["web"], 53, False, f"80/tcp: {WEB} is isolated for ingress by NetworkPolicy shop/front"),
+        (["web", "spare"], 53, False, f"only the calls to 1 of them are denied: {WEB}"),
+        (["spare"], 80, False, "does not serve 80/tcp, only 53/tcp"),
+        ([], 53, False, "Service shop/front has no ready backend"),
+    ],
+)
+async def test_a_cluster_ip_is_judged_by_its_backends(node, backends, port, allowed, words):
+    await with_service(node, *backends)
+    tested = await node.ok("GET", f"{TEST_SERVICE}&port={port}")
+    asked = {"from": APP, "to": CLUSTER_IP, "port": port, "reply": {"answer": "answered"}}
+    traced = await node.ok("POST", "trace", asked)
+    assert (tested["allowed"], traced["ok"]) == (allowed, allowed)
+    assert words in tested["reason"]
+    assert words in str(traced["steps"])
+
+
+async def test_a_failed_lookup_names_the_policy_that_closes_cluster_dns(node):
+    await with_service(node, "web", protocol=17)
+    found = await node.ok("POST", "trace", {"from": APP, "to": CLUSTER_IP, "lookup": {"name": "db.shop.svc"}})
+    assert "cannot resolve db.shop.svc: the policy denies" in found["verdict"]
+    assert "NetworkPolicy shop/front" in found["verdict"]
+
+
+async def test_policy_test_gives_no_verdict_that_it_does_not_know(node):
+    def unreadable(*_):
+        raise KernelError("reading kube-proxy's rules")
+
+    await with_service(node, "web")
+    for name in ("front.shop.svc", "domain:front.shop.svc.cluster.local"):
+        assert "ClusterIP" in str(await node.refused("GET", f"policy/test?from={APP}&to={name}"))
+    assert "does not run" in str(
+        await node.refused("GET", f"policy/test?from=new.shop.pod&to={WEB}&future=1")
+    )
+    node.enforcer.pods.rules = None
+    assert "no rules yet" in str(await node.refused("GET", TEST_SERVICE))
+    node.world.hosts[1].kernel.kube_proxy = unreadable
+    assert "cannot tell" in str(await node.refused("GET", TEST_SERVICE))
