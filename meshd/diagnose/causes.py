@@ -183,7 +183,10 @@ def past_bridge(
     """Report that a host does not route the packets for one of its containers to that container's bridge."""
     yield from no_route(place, route)
     yield from misrouted(place, route)
-    if route is not None and bridge is not None:
+    if route is None or bridge is None:
+        return
+    # With --host-access, the host reaches the bridge through an endpoint of its own.
+    if route.device != names.HOST + bridge.name.removeprefix(names.BRIDGE):
         yield from overlapping_subnet(place, route, bridge, subnet, network, also_equal=True)
 
 

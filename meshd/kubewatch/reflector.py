@@ -113,7 +113,8 @@ class Reflector(Generic[T]):
 
     def _on_error(self, error: ApiError) -> None:
         # A load balancer may send a request or two to a server that has just stopped.
-        unlucky = error.status in (0, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
+        unlucky = error.status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
+        unlucky |= isinstance(error, Disconnected) and error.status != SILENT
         if unlucky and not (self._problem or error.retry_after_s) and self._failures < QUIET_RETRIES:
             return
         if error.status != HTTPStatus.GONE and str(error) != self._problem:

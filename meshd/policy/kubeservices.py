@@ -15,6 +15,7 @@ from meshd.hosts import queries
 from meshd.kernel.namespace import Namespace
 from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.plan import names
+from meshd.plan.publish import Publication, parse_known
 from meshd.policy.peers import Role, address_peer
 from meshd.policy.selectors import Ports, protocol_name
 from meshd.runtime.cluster import Cluster
@@ -22,6 +23,7 @@ from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
 from meshd.state.kubeservices import Forward, Forwarding
 from meshd.state.networks.kubernetes import is_kubernetes
+from meshd.state.pods import is_pod
 
 NAMED_MAX = 8
 
@@ -190,6 +192,21 @@ class _Search(NamedTuple):
                 "if it is, name a backend pod and its port instead",
             )
         return answers
+
+
+def host_port_pod(tables: Tables, network: NetworkId, address: bytes, ports: Ports) -> str:
+    """Return the name of the pod that has one of ``ports`` as a hostPort at a node's address, or ""."""
+    if not ports.first:
+        return ""
+    count, version = ports.last - ports.first + 1, ip_address(address).version
+    wanted = Publication(version, address, ports.first, ports.first, count, ports.protocol_number(version))
+    for node in _nodes_at(tables, text_ip(address)):
+        for endpoint in (tables.endpoints[id_] for id_ in tables.endpoints.at(network, node)):
+            if is_pod(endpoint) and any(
+                each.clash(wanted) is not None for each in parse_known(endpoint.published)
+            ):
+                return endpoint.name
+    return ""
 
 
 def _nodes_at(tables: Tables, ip: str) -> Iterator[HostId]:

@@ -155,13 +155,22 @@ async def judge_with_lookups(
     found = _combined(
         own, await other.test(id_, _flows(scene, ends, ports)), f"{source} to {destination}, {ports}"
     )
-    absent = unmatched(ends, scene.endpoints, scene.policy.services)
-    if found.allowed and absent and other.is_active():
-        raise NotFound(
-            f"the NetworkPolicy verdict is not known, because {absent[0]} does not run",
-            "meshd's own policy allows the flow; start the pod, and test again",
-        )
+    if not found.allowed:
+        return found
+    unknown, address = "the NetworkPolicy verdict is not known", _single_address(ends[1])
+    if other.is_active() and (absent := unmatched(ends, scene.endpoints, scene.policy.services)):
+        hint = "meshd's own policy allows the flow; start the pod, and test again"
+        raise NotFound(f"{unknown}, because {absent[0]} does not run", hint)
+    if address and (pod := kubeservices.host_port_pod(ctx.cluster, id_, address, ports)):
+        raise Conflict(f"{unknown}, because that is a hostPort of {pod}", "test it with meshctl trace")
+    if address and (peer := address_peer(scene.network, address)).role is Role.OUTSIDE and not peer.internet:
+        note = "judged as an outside address, because kube-proxy's rules have no Service for it"
+        return msgspec.structs.replace(found, reason=f"{found.reason} ({note})")
     return found
+
+
+def _single_address(end: Selector) -> bytes:
+    return prefix_of(end)[0].packed if end.form is Form.PREFIX and prefix_of(end).num_addresses == 1 else b""
 
 
 async def _service_call(
@@ -173,13 +182,13 @@ async def _service_call(
         raise NotFound(
             f"{called.value} is the name of a Kubernetes Service, which meshd does not resolve", hint
         )
-    if called.form is not Form.PREFIX or prefix_of(called).num_addresses > 1:
+    if not (address := _single_address(called)):
         return None
     # A gateway's address stands for the hosts, which call Services from their own endpoints.
     gateways = {ipaddress.ip_address(each.gateway).packed for each in scene.network.subnets}
     sources = [each.peer.ip for each in scene.all_parties(source) if each.peer.ip not in gateways]
-    call = await kubeservices.find(cluster, network, sources, prefix_of(called)[0].packed, ports)
-    if call and source.form is Form.PREFIX and prefix_of(source).num_addresses > 1:
+    call = await kubeservices.find(cluster, network, sources, address, ports)
+    if call and source.form is Form.PREFIX and not _single_address(source):
         return call._replace(source_range=str(prefix_of(source)))
     return call
 
@@ -221,6 +230,8 @@ async def judge_call(
         elif denied and not unknown:
             named = text_first(denied, kubeservices.NAMED_MAX)
             note += f"; only the calls to {len(denied)} of them are denied: {named}"
+    if seen_as := sorted({each.seen_as for each in call.ways if each.seen_as not in ("", *each.sources)}):
+        note += f"; NAT gives the caller the address {text_first(seen_as, kubeservices.NAMED_MAX)}"
     return msgspec.structs.replace(found, reason=f"{found.reason} ({note})"), remedy
 
 

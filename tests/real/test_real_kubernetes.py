@@ -185,6 +185,11 @@ def test_meshds_own_policy_works_through_services(cluster, pods, ask, mode):
         def add(command, *flags):
             near.json("policy", command, network, *flags)
 
+        def allowed(source, to, port):
+            return near.get("policy", "test", **{"from": source}, to=to, port=port, network=network)[
+                "allowed"
+            ]
+
         stack.callback(lambda: near.json("policy", "rm", *(each["id"] for each in near.json("policy", "ls"))))
         for family in (0, 1):
             assert eventually(ask, client, web.service_ips[family], 80)
@@ -196,7 +201,11 @@ def test_meshds_own_policy_works_through_services(cluster, pods, ask, mode):
         with promise("an isolated pod gets only what a rule allows"):
             assert ask(client, db.service_ips[0], 80) is None
             assert ask(cluster.lab.lan, addresses(near)[0], NODE_PORT) is None
+        assert allowed("client.shop.pod", web.service_ips[0], 80)
+        assert not allowed("client.shop.pod", db.service_ips[0], 80)
+        assert not allowed(LAN[0], addresses(near)[0], NODE_PORT)
         add("allow", "--from", "outside", "--to", "web.shop.pod", "--port", "8080")
+        assert allowed(LAN[0], addresses(near)[0], NODE_PORT)
         for family in (0, 1):
             assert ask(cluster.lab.lan, addresses(near)[family], NODE_PORT)[0] == str(web)
 
@@ -289,6 +298,12 @@ def test_diagnosis_sees_through_services(cluster, pods, ask, nine, more_services
             stack.callback(change, name, field, wrong)
             change(name, field, right)
             assert eventually(ask, client, ips[name], 80)
+
+        rule = "type filter hook forward priority 5; tcp dport 8080 drop;"
+        far.run("nft", f"table inet site {{ chain closed {{ {rule} }}; }}")
+        said = near.meshctl("trace", "client.shop.pod", web).stdout
+        far.run("nft", "delete table inet site")
+        assert "chain closed of table inet site" in said, said
 
         nine.set_policies(guard())
         both_say("ingress by NetworkPolicy shop/guard", web, works=False)

@@ -1,9 +1,12 @@
-"""What `meshctl doctor` says about Kubernetes nodes. Hosts are in memory."""
+"""What `meshctl doctor` and `trace` say about Kubernetes nodes. Hosts are in memory."""
 
 import pytest
 import trio
 
-from meshd.diagnose import kubernetes
+from meshd.diagnose import causes, firewalls, kubernetes
+from meshd.diagnose.facts import Device, Route, Rule, Seen
+from meshd.diagnose.faults import Place
+from meshd.diagnose.legs import Traffic
 from meshd.endpoints import hostaccess
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.networks.networks import create_network
@@ -91,3 +94,20 @@ async def test_a_host_without_an_address_is_named(plugins):
     one, two = await nodes(2)
     del one.endpoints[next(one.endpoints.of(two.me))]
     assert "no route to pods: host2;" in failed(one)["Kubernetes network"].detail
+
+
+@pytest.mark.parametrize(
+    ("table", "chain", "advised"),
+    [("kube-proxy", "reject-chain", False), ("filter", "KUBE-SERVICES", False), ("filter", "FORWARD", True)],
+)
+def test_no_remedy_changes_kube_proxys_rules(table, chain, advised):
+    seen = Seen(dropped="'reject'", dropped_by=Rule("ip", table, chain, 7))
+    (fault,) = firewalls.dropped(Place("host1"), seen, "the packets", Traffic.udp(53))
+    assert (bool(fault.command), "that rule" in fault.remedy) == (advised, advised)
+
+
+@pytest.mark.parametrize(("device", "faults"), [("mox00000001", 0), ("mox00000002", 1)])
+def test_the_route_through_a_nodes_own_endpoint_is_no_overlap(device, faults):
+    subnet = "10.244.0.0/16"
+    route = Route("10.244.0.5", "unicast", device, prefix=subnet, subnet=subnet, subnet_device=device)
+    assert len([*causes.past_bridge(Place("host1"), route, Device("mo00000001"), subnet, "pods")]) == faults

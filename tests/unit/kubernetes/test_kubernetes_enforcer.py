@@ -302,6 +302,16 @@ async def test_policy_test_gives_no_verdict_that_it_does_not_know(node):
         await node.refused("GET", f"policy/test?from=new.shop.pod&to={WEB}&future=1")
     )
     node.enforcer.pods.rules = None
-    assert "no rules yet" in str(await node.refused("GET", TEST_SERVICE))
+    assert "no rules yet" in str(await node.ask("GET", f"/v1/{TEST_SERVICE}"))
     node.world.hosts[1].kernel.kube_proxy = unreadable
-    assert "cannot tell" in str(await node.refused("GET", TEST_SERVICE))
+    assert "cannot tell" in str(await node.ask("GET", f"/v1/{TEST_SERVICE}"))
+
+
+async def test_policy_test_does_not_take_a_host_port_for_the_node_itself(node):
+    await node.add(
+        runtimeConfig={"portMappings": [{"hostPort": 9090, "containerPort": 80, "protocol": "tcp"}]}
+    )
+    await node.add("app", "5", host=1)
+    test = f"policy/test?from={APP}&to={text_ip(node.cluster.hosts[node.cluster.me].vtep)}"
+    assert f"hostPort of {WEB}" in (await node.refused("GET", f"{test}&port=9090"))["what"]
+    assert (await node.ok("GET", f"{test}&port=9091"))["allowed"]
