@@ -79,6 +79,9 @@ class Describer:
             service = meaning.services.get(id_)
             declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
             declares = labelspec.text(service.name, service.settings) if service else declares
+            if meaning.invalid and declared_name(endpoint):
+                # An earlier version accepted the label, and an upgrade must not take the service down.
+                declares = endpoint.declares or ""
             known = None if container.labels is None else merged
             try:
                 await amend.update(cluster, id_, partial(_updated, called, known, declares))

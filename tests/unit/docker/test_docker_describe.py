@@ -163,6 +163,15 @@ def test_an_invalid_service_label_is_refused(text):
         labelspec.parse(text, "")
 
 
+async def test_a_running_container_keeps_a_service_that_an_earlier_version_read_from_its_label(host):
+    container = await Container.on(host, "front")
+    await container.has({"meshd.service": "tcp 80/tcp"})  # what "tcp 80" used to declare
+    await container.has({"meshd.service": "tcp 80"})
+    table = host.features.services.service_table
+    assert [each.endpoint for id_ in table for each in table.backends(id_)] == [container["front"]]
+    assert "write 80/tcp" in host.alarms[BAD_LABEL.code]
+
+
 async def test_all_bad_labels_are_counted_once_however_many_networks_the_container_has(host):
     container = await Container.on(host, "back", "front")
     await container.has({f"meshd.k{n}": "v" for n in range(12)} | {"meshd.label.app": "web"})
