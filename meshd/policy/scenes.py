@@ -2,7 +2,7 @@
 
 import contextlib
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 import trio
@@ -43,6 +43,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.state import labels
 from meshd.state.internet import host_addresses
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.rulings import Flow, Ruling
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
@@ -284,6 +285,7 @@ def _question(
     ports = parse_port(port) if port else ALL_PORTS
     among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
     scenes = {id_: snapshot_of(ctx, id_) for id_ in among}
+    ends = _node_or(ends[0], scenes.values()), _node_or(ends[1], scenes.values())
     homes = [{id_ for id_ in among if _is_on(end, scenes[id_])} for end in ends]
     for end, home in zip(ends, homes, strict=True):
         if not home and end.form in BY_NAME and not future:
@@ -355,6 +357,15 @@ def notes_on(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> li
         return []
     later = "so this isolates only endpoints that start later"
     return [f"{no_match(shown, selectors)}, {later}{advice(selectors[0])}"]
+
+
+def _node_or(selector: Selector, scenes: Collection[PolicySnapshot]) -> Selector:
+    """Return a node's first address on the pod network if the selector is its name, and nothing else's."""
+    if selector.form is not Form.NAME_OR_SERVICE or any(_is_on(selector, each) for each in scenes):
+        return selector
+    endpoints = (each for scene in scenes if is_kubernetes(scene.network) for each in scene.endpoints)
+    ips = [each.ips[0] for each in endpoints if each.name.lower() == selector.value]
+    return parse_selector(text_ip(ips[0])) if len(ips) == 1 else selector
 
 
 def _is_on(selector: Selector, scene: PolicySnapshot) -> bool:

@@ -175,6 +175,16 @@ async def test_policy_test_and_trace_name_the_policy_from_any_node(node):
     assert {case: (await node.verdict(*case))["allowed"] for case in cases} == cases
 
 
+async def test_policy_test_judges_a_node_by_its_name(node):
+    await node.add()
+    await node.add("app", "5", host=1)
+    own = ipaddress.ip_address(node.cluster.hosts[node.world.hosts[1].me].vtep)
+    for ip in (own, own + 1):
+        await node.update(policies={"shop/front": Policy((Rule(blocks=(Block(f"{ip}/32"),)),))})
+        assert (await node.verdict("host2"))["allowed"] == (ip == own)
+        assert (await node.verdict("host1"))["allowed"]
+
+
 async def test_policy_denied_names_the_policy_until_it_allows_the_flow(node):
     await node.add()
     await node.add("app", "5", host=1)
