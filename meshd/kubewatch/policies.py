@@ -18,8 +18,9 @@ from meshd.kubewatch.selectors import Selector, in_namespace, requirements
 
 LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9a-fA-F])")
 MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
-# Ports and overlapping ranges multiply, so one policy could otherwise use up the daemon's memory.
-ELEMENTS_MAX = 200_000
+# Ports and overlapping ranges multiply, so one policy could otherwise hold up the daemon for minutes.
+ELEMENTS_MAX = 25_000
+GROUP_CLASSES = 10  # an estimate of how many classes the pods that a rule admits fall into
 PROBLEM_MAX_CHARS = 300
 
 
@@ -58,7 +59,8 @@ def _elements(policy: protocol.Policy) -> Iterator[int]:
     """Yield numbers that add up to about the elements that a policy needs (kubernetes/permissions.py)."""
     ports = Counter[blocks.BlockList]()
     for permit in permits_of(policy):
-        yield (count := len(permit.names) + sum(1 for _ in pieces(resolve(permit.ports, ()))))
+        count = len(permit.names) + sum(1 for _ in pieces(resolve(permit.ports, ())))
+        yield count * (GROUP_CLASSES if permit.groups else 1)
         ports[permit.blocks] += count
     classes = {frozenset([each]) for each in ports}  # these have been counted
     for _, lists in blocks.disjoint(ports):
