@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.diagnose import doctor, evidence, hostsettings, relay, sites
+from meshd.diagnose import doctor, evidence, flushes, hostsettings, relay, sites
 from meshd.diagnose.routes import ROUTES
 from meshd.diagnose.targets import Context
 from meshd.feature import Feature
@@ -28,7 +28,7 @@ class DiagnoseFeature(Feature):
         relaying = relay.RELAY.answered_by(partial(relay.answer, cluster))
         yield Hooks(
             jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
-            checks=[partial(hostsettings.findings, cluster)],
+            checks=[partial(hostsettings.findings, cluster), flushes.findings],
             queries=[
                 *doctor.handlers(self.examiner),
                 *evidence.handlers(cluster),

@@ -1,8 +1,10 @@
 """Connections while another program flushes or replaces a host's nftables rules."""
 
 import os
+import re
 import signal
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -91,6 +93,26 @@ def test_udp_flows_that_begin_without_the_rules_reach_the_service_afterwards(
         finally:
             os.kill(one.pid, signal.SIGCONT)
         wait_for("the flows to reach the backend", SPREAD_S, lambda port=port: all(served(port)))
+
+
+@pytest.mark.long
+def test_after_doctors_advice_a_reload_needs_no_repair(lab2, site, stack, overlay, attach):
+    one, two = lab2.hosts
+    backend, caller = attach(two, overlay, "--label", "app=web"), attach(one, overlay)
+    address, etc = site.create(overlay)["ips"][0], Path(f"/proc/{one.keeper}/root/etc")
+    client, server = both_ends(stack, stack.enter_context(listen(backend.ns, 8000)), caller.ns, address, 80)
+    file, wants = etc / "nftables.conf", etc / "systemd/system/multi-user.target.wants"
+    file.write_text("flush ruleset\ntable inet filter {\n}\n")
+    wants.mkdir(parents=True, exist_ok=True)
+    (wants / "nftables.service").touch()
+    old, *new = re.findall(r"'((?:flush|add|delete) .*?)'", " ".join(one.meshctl("doctor").stdout.split()))
+    file.write_text(file.read_text().replace(old, "\n".join(new)))
+    assert "flush" not in one.meshctl("doctor").stdout
+    os.kill(one.pid, signal.SIGSTOP)
+    stack.callback(os.kill, one.pid, signal.SIGCONT)
+    one.run("nft", "-f", "/etc/nftables.conf")
+    assert_carries(server, client)
+    assert_carries(client, server)
 
 
 @pytest.mark.long
