@@ -44,7 +44,9 @@ def outcomes(
             own = source == way.backend or (party(source).peer.role is Role.HOST and not way.relayed)
             anyone = Peer(Role.OUTSIDE, bytes(len(seen.peer.ip)))
             seen = party(source) if own else FlowEnd(f"{party(source).name} (masqueraded)", anyone)
-        yield judge(seen, way.backend, way.ports, INGRESS)
+        arrived = judge(seen, way.backend, way.ports, INGRESS)
         sent = judge(party(source), call.address, way.called, EGRESS)
         deferred = (sent.verdict.dropped or sent.verdict.audited) and not way.relayed
-        yield judge(party(source), way.backend, way.ports, EGRESS) if deferred else sent
+        if deferred:
+            sent = judge(party(source), way.backend, way.ports, EGRESS)
+        yield max(arrived, sent, key=lambda each: [*map(bool, each.verdict[:3])])  # the one that fares worse

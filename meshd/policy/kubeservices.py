@@ -113,18 +113,12 @@ async def find(
             if not each.backend:
                 call = _without_backends(call, called, cluster.host_name(node))
                 continue
-            target = Ports(called.protocol, each.backend_port, each.backend_port)
+            target = Ports(called.protocol, port, port) if (port := each.backend_port) else called
             # The backend's own node judges a call before it masquerades it.
             hidden = each.masqueraded and homes.get(each.backend) != node
             seen_as = node_ips.get(node, client) if hidden else client
-            way = (
-                each.backend,
-                target if each.backend_port else called,
-                node != home,
-                seen_as,
-                each.masqueraded,
-            )
-            call.ways.append(Way(callers[home], called, *way))
+            way = Way(callers[home], called, each.backend, target, node != home, seen_as, each.masqueraded)
+            call.ways.append(way)
     if call.ways or call.problem:
         return call
     offered = sorted({Ports(protocol_name(each.protocol), each.port, each.port) for each in forwards})

@@ -209,11 +209,12 @@ async def judge_call(
     }
 
     async def judge_ways(ways: Sequence[Way]) -> tuple[Judgement, str]:
-        outcomes: list[Outcome] = []
+        samples: dict[object, Outcome] = {}  # callers and backends multiply, so keep one of each kind
         for way in ways:
-            outcomes += kubecalls.outcomes(scene, parties, call, way)
+            for each in kubecalls.outcomes(scene, parties, call, way):
+                samples.setdefault((each.verdict, each.source.peer.role, each.destination.peer.role), each)
             await trio.lowlevel.checkpoint()
-        own = _judgement(cluster, call.network, scene, outcomes, (None, None), ways[0].ports)
+        own = _judgement(cluster, call.network, scene, [*samples.values()], (None, None), ways[0].ports)
         opinion = await other.test(call.network, kubecalls.flows(call, ways))
         found = _combined(own, opinion, f"{source} to {call.backends(cluster)}")
         return found, "; and ".join(filter(None, (found.remedy, opinion.remedy if opinion else "")))
