@@ -19,8 +19,9 @@ from meshd.kubewatch.selectors import Selector, in_namespace, requirements
 LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9a-fA-F])")
 MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
 # Ports and overlapping ranges multiply, so one policy could otherwise hold up the daemon for minutes.
-ELEMENTS_MAX = 25_000
-GROUP_CLASSES = 10  # an estimate of how many classes the pods that a rule admits fall into
+ELEMENTS_MAX = 100_000
+RANGE_WEIGHT = 4  # an address range takes as long to load as this many other elements
+GROUP_CLASSES = 40  # an estimate of how many classes the pods that a rule admits fall into
 PROBLEM_MAX_CHARS = 300
 
 
@@ -43,7 +44,7 @@ def translate(policy: objects.NetworkPolicy) -> Translated:
     try:
         found = _translate(spec, namespace)
         if any(count > ELEMENTS_MAX for count in accumulate(_elements(found.rules))):
-            why = f"its address ranges and ports need more than {ELEMENTS_MAX:,} nftables elements"
+            why = "its address ranges and ports need too many nftables elements"
     except ValueError as error:
         why = str(error)
     if why:
@@ -60,11 +61,11 @@ def _elements(policy: protocol.Policy) -> Iterator[int]:
     ports = Counter[blocks.BlockList]()
     for permit in permits_of(policy):
         count = len(permit.names) + sum(1 for _ in pieces(resolve(permit.ports, ())))
-        yield count * (GROUP_CLASSES if permit.groups else 1)
+        yield count + (GROUP_CLASSES * len(permit.ports) if permit.groups else 0)
         ports[permit.blocks] += count
     classes = {frozenset([each]) for each in ports}  # these have been counted
     for _, lists in blocks.disjoint(ports):
-        yield 1 if lists in classes else sum(ports[each] for each in lists)
+        yield RANGE_WEIGHT + (0 if lists in classes else sum(ports[each] for each in lists))
         classes.add(lists)
 
 

@@ -93,3 +93,16 @@ def test_a_policy_whose_ports_and_ranges_multiply_too_much_allows_nothing(wide, 
     narrow = (rule(f"10.{number}.0.0/16", number) for number in range(1, 250))
     found = translated(ingress=[rule(wide, *range(1, 2000, 2)), *narrow]).rules
     assert (not found.ingress, "nftables elements" in found.problem) == (refused, refused)
+
+
+@pytest.mark.parametrize(
+    ("ports", "refused"),
+    [
+        ([{"protocol": each, "port": 1, "endPort": 65535} for each in ("TCP", "UDP", "SCTP")], False),
+        ([{"port": each} for each in range(1, 6000, 2)], True),
+    ],
+)
+def test_all_ports_as_ranges_fit_the_size_limit_and_thousands_of_single_ones_do_not(ports, refused):
+    peers = [{"namespaceSelector": {}}]
+    found = translated(ingress=[{"from": peers, "ports": ports}], egress=[{"to": peers, "ports": ports}])
+    assert bool(found.rules.problem) == refused
