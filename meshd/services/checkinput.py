@@ -25,14 +25,16 @@ _OTHER_NAMES = {
     "hostname": "host",
 }
 _START_DELAYS = ("startperiod", "startinterval", "initialdelay", "initialdelayseconds")
+_SETTING = rf"(?:check-)?(?:{'|'.join((*checkspec.SETTINGS, *_OTHER_NAMES))})"
 # A setting, or another word of a label, that is joined to the path. A query may have such a key after "&".
 _JOINED = re.compile(
-    rf"[,;](?=(?:check-)?(?:{'|'.join((*checkspec.SETTINGS, *_OTHER_NAMES))})[=:]"
+    rf"[,;](?={_SETTING}[=:]"
     r"|(?:start.period|publish|https|lan-address|network|port)=|(?:affinity|spread)\b)",
     re.IGNORECASE,
 )
-_JOINED_TO_PATH = re.compile(r"^([^?]*?)[,:&](?=[\w-]+=)")
-_NOT_IN_PATH = re.compile(r"[\"`#]|\$[{(]|\|\||^[^']*'$")
+# A path may have keys of its own, as in Jolokia's /read/java.lang:type=MemoryPool,name=Metaspace.
+_JOINED_TO_PATH = re.compile(rf"^([^?=]*?)(?:[,&](?=[\w-]+=)|:(?={_SETTING}=))", re.IGNORECASE)
+_NOT_IN_PATH = re.compile(r"[\"`]|\$[{(]|\|\||^[^']*'$")
 
 
 def read(text: str) -> Check:
@@ -42,8 +44,8 @@ def read(text: str) -> Check:
     target, *words = [word.rstrip(",;") for word in text.split()] or [""]
     apart = _JOINED_TO_PATH.sub(r"\1 ", _JOINED.sub(" ", text))
     if len(apart.split()) > len(text.split()):
-        raise invalid(text, f"separate the settings with spaces: {apart}")
-    target = _own_form(text, target)
+        raise invalid(text, f"separate the settings with spaces (a comma in the path is %2C): {apart}")
+    target = _own_form(text, target.partition("#")[0])  # no HTTP client sends a URL's fragment
     if not checkspec.is_target(target) or (words and ":" not in target and "=" not in words[0]):
         raise invalid(text, _advice(text))
     for word in words:

@@ -98,6 +98,9 @@ MEANINGS = {
         "tcp interval=1m30s timeout=500ms": "tcp timeout=0.5s interval=90s",
         "http:/up?of=db,cache&timeout=5s": "http:/up?of=db,cache&timeout=5s",
         "http:/v1/db:ping;v=2": "http:/v1/db:ping;v=2",
+        "http:/read/mq:type=Broker,service=Health": "http:/read/mq:type=Broker,service=Health",
+        "http:/img/w=1,h=1/a.png": "http:/img/w=1,h=1/a.png",
+        "http:/#/login": "http:/",
         "http:80://up": "http:80://up",
     },
     label: {
@@ -147,6 +150,8 @@ ADVICE = {
         " ": "http:PORT:/PATH",
         "http:/up,timeout=5s,interval=9s": ": http:/up timeout=5s interval=9s",
         "http:/up?a=1;timeout=5s": ": http:/up?a=1 timeout=5s",
+        "http:/up:timeout=5s": ": http:/up timeout=5s",
+        "http:/up,status=200": ": http:/up status=200",
         "http:/up&timeout=5s": ": http:/up timeout=5s",
         'http:/up"': 'remove "',
         "http:/${PATH}": "remove {",
