@@ -8,7 +8,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.support.lab_services import PUBLISHED, SPREAD_S, site_in
+from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, site_in
 from tests.support.sockets import ask, both_ends, connect, exchange, listen, socket_in
 
 NOTICED_S = 90.0
@@ -126,3 +126,44 @@ def test_wait_fails_for_a_host_without_a_daemon_and_warns_of_one_that_is_off(
     stack.callback(wires.batch, lab2.lan, [f"link set p{two.number} master {wires.LAN_BRIDGE}"])
     done = drain(one, backend)
     assert (done.returncode, f"through {two.name} were not counted" in done.stderr) == (0, True)
+
+
+@pytest.mark.long
+def test_affinity_does_not_lead_to_a_drained_backend_even_if_it_is_the_last(
+    lab2, site, stack, overlay, attach
+):
+    one, two = lab2.hosts
+    old, caller = site.backend(two, overlay), attach(one, overlay)
+    address = site.create(overlay, published=PUBLISHED, affinity=True)["ips"][0]
+    ways = [(caller.ns, address, 80), *((lab2.lan, host.address, 8080) for host in lab2.hosts)]
+
+    def answers():
+        results = (ask(*way, protocol) for way in ways for protocol in PROTOCOLS)
+        return {each if isinstance(each, str) else each[0] for each in results}
+
+    held = [stack.enter_context(connect(*way)) for way in ways]
+    new = site.backend(one, overlay)
+    assert answers() == {old.name}
+    for backend, expected in ((old, new.name), (new, "ConnectionRefusedError")):
+        one.json("endpoint", "drain", backend.name)
+        assert answers() == {expected}
+        assert {exchange(each)[0] for each in held} == {old.name}
+    assert "still go to" not in one.meshctl("service", "inspect", "web").stdout
+
+
+@pytest.mark.long
+def test_inspect_names_a_failed_backend_once_it_is_the_last_resort(lab2, site, stack, overlay, attach):
+    one, two = lab2.hosts
+    near, far = (site.backend(host, overlay) for host in lab2.hosts)
+    address = site.create(overlay)["ips"][0]
+
+    def inspected():
+        return one.meshctl("service", "inspect", "web").stdout
+
+    two.kill()
+    stack.callback(two.start)
+    wait_for("the backend to fail", NOTICED_S, lambda: "failed" in inspected())
+    assert "still go to" not in inspected()
+    one.json("endpoint", "drain", near.name)
+    assert f"new connections still go to {far.name}." in inspected()
+    assert ask(near.ns, address, 80)[0] == far.name
