@@ -213,7 +213,8 @@ def test_names_work_across_a_rollback_and_an_upgrade_on_systemds_socket(world):
             for package in (None, earlier, None):
                 host.start(package, Manager(sockets={"dns": passed}))
                 wait_redirected(world)
-                host.wait_in_sync()
+                # A lone host keeps the earlier version's surplus routing rules for a minute.
+                wait_for("nothing is missing", 30, lambda: not host.get("diff")["missing"])
                 assert (ask(web.ns, "job"), ask(web.ns, "example.com")) == (job, [ANSWERS[FIRST]])
                 assert ("m_alive" in host.run("nft", "list", "ruleset").stdout) == (package is None)
                 host.stop()
