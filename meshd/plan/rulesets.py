@@ -8,7 +8,7 @@ A chain must not be bound to a device, as chains of the netdev family are. Linux
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
-from collections.abc import Callable, Container, Hashable, Mapping
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -29,6 +29,18 @@ class Expiring(NamedTuple):
 
     data: bytes
     left_s: float
+
+
+class Reduced(NamedTuple):
+    """A smaller form of a feature's tables. Sets that two forms share stay in place when the form changes."""
+
+    elements: frozenset[Element]  # the form is enough while no other set element is wanted
+    sets: Mapping[str, SetSpec]  # some of the ruleset's own
+    chains: Mapping[str, str]  # a set or base chain of the same name must be declared alike in all forms
+
+    def text(self, table: str) -> str:
+        """Return the nft script that creates the tables in this form."""
+        return _text(table, self.sets, self.chains)
 
 
 class Ruleset:
@@ -67,6 +79,7 @@ class Ruleset:
         # Returns an nft script that adds rules to the tables of the given name. Setting it does not recreate
         # the tables, and neither does a release that lacks it. So the rules must be harmless to that release.
         self.extension: Callable[[str], str] | None = None
+        self.reduced: Sequence[Reduced] = ()  # smallest first; they get no extension
         self.on_attach = on_attach
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone
@@ -175,7 +188,11 @@ class Ruleset:
 
     def text(self, table: str) -> str:
         """Return the nft script that creates the tables under the name ``table``, with empty sets."""
-        return "".join(
-            f"table {family} {table} {{\n{''.join(elements.declarations(family, self.sets))}{chains}\n}}\n"
-            for family, chains in self.chains.items()
-        )
+        return _text(table, self.sets, self.chains)
+
+
+def _text(table: str, sets: Mapping[str, SetSpec], chains: Mapping[str, str]) -> str:
+    return "".join(
+        f"table {family} {table} {{\n{''.join(elements.declarations(family, sets))}{text}\n}}\n"
+        for family, text in chains.items()
+    )

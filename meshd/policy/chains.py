@@ -88,7 +88,7 @@ def _set(*key: str) -> SetSpec:
 
 def _sets() -> dict[str, SetSpec]:
     sets = {
-        "tracking": _set(CLASS),  # no rule uses it; its one element keeps the table on a host with endpoints
+        "tracking": _set(CLASS),  # no rule uses it; its elements choose the form of the tables (needs.py)
         "watched": _set(PORT),  # the bridge ports of all isolated endpoints
         "macs": _set("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
         "totals": _set(CLASS)._replace(learned=True, counted=True, size=16),
@@ -137,6 +137,7 @@ def _sets() -> dict[str, SetSpec]:
 
 
 SETS = _sets()
+TO_SERVICES = learned_set("to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX)
 
 _HOOKS = Template("""
 	chain m_sent {
@@ -332,8 +333,7 @@ def _bridge_chains() -> str:
     text = (
         tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains() + kubeproxy.chains()
     )
-    text += learned_set("to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX)
-    text += _HOOKS.substitute(
+    text += TO_SERVICES + _HOOKS.substitute(
         vxlans=names.VXLAN,
         services=text_mac(SERVICES_MAC),
         veths=names.VETH,

@@ -44,12 +44,13 @@ class Enforcer:
         return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
 
     async def maintain(self) -> None:
-        """Remove deleted bridge ports from the nftables sets, read the drop counters, and update the alarms.
+        """Remove deleted bridge ports and unneeded rules, read the drop counters, and update the alarms.
 
         Raises KernelError.
         """
         cluster, tables = self._cluster, self.tables
         tables.release_lost()
+        tables.shrink()
         self._update_alarms()
         if leaving := set(tables.leaving):
             existing = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, leaving)

@@ -16,6 +16,8 @@ other end sends more data before its own FIN, the entry expires like that of a h
 The rules are an extension (plan/rulesets.py), for the same reason as those of hostreplies.py.
 """
 
+from collections.abc import Iterable
+
 from meshd.plan.claims import HEALTH_CHECK
 from meshd.plan.elements import Element, Usage
 from meshd.policy.tracking import BRIEF_MAX, BRIEF_S, HALF_CLOSED_S, log_statement
@@ -66,16 +68,28 @@ def is_lingering(entry: Element, usage: Usage) -> bool:
     return entry.set.startswith("open") and usage.expires_s <= LINGER_S
 
 
+def linger_words(way: str) -> dict[str, str]:
+    """Return the words of the chain ``linger``."""
+    ports = render("$device . $own_port . $peer_port", words(way, 4))
+    return {
+        "sent": f"{ports} . @th,32,32",
+        "acknowledged": f"{ports} . @th,64,32",
+        "linger": f"{LINGER_S}s",
+        "half_closed": f"{HALF_CLOSED_S}s",
+    }
+
+
+def sets(versions: Iterable[int]) -> str:
+    """Declare the rules' own sets."""
+    keys = {f"reused{v}": f"type {PORT} . {ADDRESSES[v]} . {NUMBER} . {NUMBER}" for v in versions}
+    keys |= {f"fins_{way}": f"typeof {linger_words(way)['acknowledged']}" for way in BACK}
+    return "".join(learned_set(name, key, BRIEF_S, BRIEF_MAX) for name, key in keys.items())
+
+
 def extension(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
-    sets = chains = entries = ""
-    for version, address in ADDRESSES.items():
-        key = f"type {PORT} . {address} . {NUMBER} . {NUMBER}"
-        sets += learned_set(f"reused{version}", key, BRIEF_S, BRIEF_MAX)
+    chains = entries = ""
     for way, back in BACK.items():
-        ports = render("$device . $own_port . $peer_port", words(way, 4))
-        numbers = {"sent": f"{ports} . @th,32,32", "acknowledged": f"{ports} . @th,64,32"}
-        sets += learned_set(f"fins_{way}", f"typeof {numbers['acknowledged']}", BRIEF_S, BRIEF_MAX)
         for version in ADDRESSES:
             chains += render(
                 _CHAINS,
@@ -87,11 +101,9 @@ def extension(table: str) -> str:
                 said = words(way, version, opened)
                 chains += render(
                     _LINGER,
-                    said | numbers,
-                    linger=f"{LINGER_S}s",
-                    half_closed=f"{HALF_CLOSED_S}s",
+                    said | linger_words(way),
                     log_end=log_statement("-", f"open_{opened}{version}", way),
                 )
                 for rule in reversed(render(_FIRST_RULES, said, health=HEALTH_CHECK).splitlines()):
                     entries += f"insert rule {FAMILY} {table} {rule}\n"
-    return f"table {FAMILY} {table} {{\n{sets}{chains}}}\n{entries}"
+    return f"table {FAMILY} {table} {{\n{sets(ADDRESSES)}{chains}}}\n{entries}"

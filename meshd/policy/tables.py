@@ -2,7 +2,6 @@
 
 import contextlib
 import ipaddress
-import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ from meshd.policy.chains import CHAINS, IN, OUT, SETS
 from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
 from meshd.policy.decide import EGRESS, INGRESS, Mode
 from meshd.policy.lookups import Lookups, Resolved
+from meshd.policy.needs import UNKNOWN_NETWORK, VERDICTS, Needs, reduced_forms
 from meshd.policy.peers import endpoint_peer
 from meshd.policy.records import Policies, Update
 from meshd.policy.requests import check_attach
@@ -34,7 +34,7 @@ class Port(NamedTuple):
 
 
 class PolicyTables(Ruleset):
-    """The nftables tables ``meshd_policy``, which this host's first endpoint on a bridge brings with it.
+    """The nftables tables ``meshd_policy``, which only track connections until an endpoint is isolated.
 
     The constructor takes the cluster's lookup tables themselves, not copies. Reported changes are collected,
     and become nftables set elements just before the next kernel write. So a burst of records costs one
@@ -51,6 +51,7 @@ class PolicyTables(Ruleset):
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
         self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
+        self.reduced = reduced_forms(self)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
@@ -60,8 +61,6 @@ class PolicyTables(Ruleset):
         """The networks for which this host has an isolation record, even a tombstone."""
         self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
         """Returns the bridge ports that run on a network of which no host has a record."""
-        self.tracked = False
-        """Whether an endpoint has had a bridge port. The tables then stay, as they are slow to create."""
         self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
         """Returns the tracked connections that new tables start with (Connections.starting)."""
         self.lookups: Mapping[EndpointId, Lookups] = {}
@@ -74,6 +73,7 @@ class PolicyTables(Ruleset):
         self._endpoints = endpoints
         self._attachments = attachments
         self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
+        self._needs = Needs(self, networks)
         self._numbers = ClassNumbers()
         # The nftables set elements of each network that has an isolated endpoint on this host.
         self._elements: dict[NetworkId, NetworkElements] = {}
@@ -85,7 +85,12 @@ class PolicyTables(Ruleset):
         self._resolvers: tuple[str, ...] = ()
         self._put_resolvers: tuple[str, ...] = ()
         policies.listeners.append(self._policy_changed)
-        self.defer(self._put_tracking)
+        self.defer(self._track_running)
+
+    @property
+    def tracked(self) -> bool:
+        """Whether this host tracks connections."""
+        return bool(self._needs)
 
     def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
         """Return the tracked connections that new tables start with."""
@@ -102,14 +107,17 @@ class PolicyTables(Ruleset):
             self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
             self._flush_soon(network)
         local = endpoint is not None and endpoint.host == self._me
-        if not self.tracked and (local or id_ in self._attachments):
-            self.defer(self._put_tracking)
+        if local and (attachment := self._attachment(id_)):
+            self._needs.add_endpoint(endpoint, attachment)
         if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
             self._stale_ports.add(id_)
             self.defer(self._flush)
 
     def network_changed(self, network: NetworkId) -> None:
         """Note that a network's record or subnets have changed."""
+        self._needs.network_changed(network)
+        if self._needs and network not in self._networks:
+            self.defer(self.shrink)
         if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
             self._flush_soon(network)
 
@@ -143,6 +151,8 @@ class PolicyTables(Ruleset):
         isolation leaves a tombstone. So if a bridge port is isolated in the kernel, but its network has
         neither an isolation nor a tombstone, the records were lost.
         """
+        if self.unadopted():
+            self._needs.add_unknown()
         watched = {port_of(element) for element in inherited if element.set in _ISOLATING}
         found = {
             port: on for port, on in self._running().items() if port in watched and on not in self.recorded
@@ -168,10 +178,18 @@ class PolicyTables(Ruleset):
                 if network in self.recorded or network not in self._networks:
                     del self.lost[network]
 
-    def _put_tracking(self) -> None:
-        attachments = itertools.chain((each for _, each in self._coming.values()), self._attachments.values())
-        self.tracked |= any(each.host_if.startswith(names.VETH) for each in attachments)
-        self.put("tracking", {self.key("tracking", 1): b""} if self.tracked else {})
+    def shrink(self) -> None:
+        """Give up the parts of the tables that only removed networks and isolations needed."""
+        self._needs.release(self._is_in_use, lambda network: bool(self._policies.of(network).isolations))
+
+    def _is_in_use(self, network: NetworkId) -> bool:
+        if network == UNKNOWN_NETWORK:
+            return bool(self.unadopted()) or any(id_ not in self._endpoints for id_ in self._attachments)
+        return network in self._networks or bool(self._on(network, self._endpoints.at(network, self._me)))
+
+    def _track_running(self) -> None:
+        for id_, attachment in self._attachments.items():
+            self._needs.add_endpoint(self._endpoints.get(id_), attachment)
 
     def _running(self) -> dict[str, NetworkId]:
         """Map the bridge port of each local container to its network."""
@@ -223,6 +241,9 @@ class PolicyTables(Ruleset):
 
     def _endpoint(self, id_: EndpointId) -> Endpoint | None:
         return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
+
+    def _attachment(self, id_: EndpointId) -> Attachment | None:
+        return self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
 
     def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
         """Return the endpoint ids in ``recorded``, plus those that are being attached to ``network``."""
@@ -281,8 +302,7 @@ class PolicyTables(Ruleset):
 
     def _put_port(self, id_: EndpointId) -> None:
         """Isolate a local endpoint's bridge port, or end its isolation, as the current records require."""
-        endpoint = self._endpoint(id_)
-        attachment = self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
+        endpoint, attachment = self._endpoint(id_), self._attachment(id_)
         before, port = self.ports.pop(id_, None), None
         if endpoint is None or attachment is None or endpoint.host != self._me:
             self.leaving.update([before.name] if before else [])
@@ -296,6 +316,7 @@ class PolicyTables(Ruleset):
             self._stale_networks.add(before.network)
         if port is not None:
             self.ports[id_] = port
+            self._needs.add(port.network, VERDICTS)
             self._ports_on.add([port.network], id_)
             stayed = before.sides if before and before.network == port.network else frozenset()
             self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)

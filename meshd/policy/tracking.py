@@ -2,6 +2,7 @@
 
 They run on every endpoint's bridge port, isolated or not, because an isolation must know the connections that
 are older than itself. They end in the chains ``request`` and ``reply`` of chains.py, which judge the packet.
+Until a host has an isolation, the shorter rules of trackingonly.py fill the same sets.
 Each paragraph below begins with the names of the chains that it describes.
 
 ``tcp``, ``control``, ``establish``: a SYN puts a connection into the set ``brief``, and the opener's next
@@ -32,6 +33,8 @@ With br_netfilter, the bridge translates a container's call to itself, by a serv
 rules then see the requests come from the container's own address, but the replies go to the translated one.
 The rules with ``$own_call`` and ``selves`` connect the two.
 """
+
+from collections.abc import Iterable
 
 from meshd.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK
 from meshd.plan.elements import LEARNED_SIZE, SetSpec
@@ -339,8 +342,15 @@ def _rate(rate: tuple[int, int], factor: int = 1) -> str:
     return f"{factor * rate[0]}/second burst {factor * rate[1]} packets"
 
 
+def rates(way: str) -> dict[str, str]:
+    """Return the words for the rate limits of one opener, and of a bridge port in the direction ``way``."""
+    limits = {"brief": BRIEF_RATE, "lasting": LASTING_RATE, "open": OPEN_RATE}
+    totals = {f"{name}_total": _rate(rate, 2 if way == IN else 1) for name, rate in limits.items()}
+    return totals | {f"{name}_rate": _rate(rate) for name, rate in limits.items()}
+
+
 def _direction(way: str, version: int) -> str:
-    said, back = words(way, version), BACK[way]
+    said, back = words(way, version) | rates(way), BACK[way]
     protocol, source, bits, header = _LAYOUT[version]
     peer, quoted_peer = (source, source + bits) if way == IN else (source + bits, source)
     said |= {
@@ -354,12 +364,6 @@ def _direction(way: str, version: int) -> str:
         "quoted_peer": f"@th,{_ICMP_BITS + quoted_peer},{bits}",
         "quoted_ports": f"@th,{_ICMP_BITS + header},32",
         "quoted_protocol": f"@th,{_ICMP_BITS + protocol},8",
-        "brief_rate": _rate(BRIEF_RATE),
-        "brief_total": _rate(BRIEF_RATE, 2 if way == IN else 1),
-        "lasting_rate": _rate(LASTING_RATE),
-        "lasting_total": _rate(LASTING_RATE, 2 if way == IN else 1),
-        "open_rate": _rate(OPEN_RATE),
-        "open_total": _rate(OPEN_RATE, 2 if way == IN else 1),
         "log_open": log_statement("+", f"open_{way}{version}", way),
         "log_end_way": log_statement("-", f"open_{way}{version}", way),
     }
@@ -384,12 +388,16 @@ def _direction(way: str, version: int) -> str:
     return text
 
 
-def chains() -> str:
-    """Return the chains, and the sets that only they use."""
-    openers = {"4": ADDRESSES[4], "6": ADDRESSES[6], f"_{IN}": PORT, f"_{OUT}": PORT}
-    text = "".join(
+def rate_sets(versions: Iterable[int]) -> str:
+    """Declare the sets that hold the openers' rate limits."""
+    openers = {str(version): ADDRESSES[version] for version in versions} | {f"_{way}": PORT for way in BACK}
+    return "".join(
         learned_set(f"{name}_rates{suffix}", f"type {key}", 60, LEARNED_SIZE)
         for name in ("brief", "lasting", "open")
         for suffix, key in openers.items()
     )
-    return text + "".join(_direction(way, version) for way in BACK for version in VERSIONS)
+
+
+def chains() -> str:
+    """Return the chains, and the sets that only they use."""
+    return rate_sets(VERSIONS) + "".join(_direction(way, version) for way in BACK for version in VERSIONS)

@@ -142,9 +142,9 @@ def tracking(folder, _options):
         for host in lab.hosts:  # a running daemon would restore the tables
             host.stop()
         for host in lab.hosts[2:]:
-            deletion = "delete table bridge meshd_policy; delete table inet meshd_policy"
+            deletion = "delete table bridge meshd_policy"
             assert host.run("nft", deletion).returncode == 0
-        tracked = {"with connection tracking": ((*names[:2], addresses[1]), "none")}
+        tracked = {"with connection tracking": ((*names[:2], addresses[1]), "1.04 for TCP")}
         for on in (False, True):
             if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
                 title = f"without the tables, br_netfilter {'on' if on else 'off'}"

@@ -51,24 +51,34 @@ class Model:
 
     def __init__(self):
         self.policies, self.endpoints, self.attachments = records.Policies(), EndpointIndex(), {}
-        self.items = {}
+        self.items, self.networks = {}, {NET: NETWORK}
         self.tables = self.restarted()
 
     def restarted(self):
         """Return new tables for the same records."""
-        tables = PolicyTables(ME, self.policies, {NET: NETWORK}, self.endpoints, self.attachments)
+        tables = PolicyTables(ME, self.policies, self.networks, self.endpoints, self.attachments)
         for id_ in self.attachments:
             tables.endpoint_changed(id_, NET)
         return tables
 
-    def endpoint(self, number, *labels, local=True, pending=False):
+    def form(self):
+        """Return the form that the tables need: "none", "ipv4", "dual" or "full"."""
+        self.tables.take_changes()
+        limits = zip(
+            ("none", "ipv4", "dual"), (set(), *(each.elements for each in self.tables.reduced)), strict=True
+        )
+        return next((name for name, limit in limits if self.tables.wanted().keys() <= limit), "full")
+
+    def endpoint(self, number, *labels, local=True, pending=False, ipv6=True, allow=()):
         id_, mac = id_of(number), b"\2\0" + number.to_bytes(4, "big")
         endpoint = Endpoint(NET, ME if local else OTHER, f"c{number}", number, ips(number), mac, "eth0")
         self.endpoints[id_] = msgspec.structs.replace(
-            endpoint, labels=tuple(sorted(labels)), labels_pending=pending
+            endpoint, ips=endpoint.ips[: 1 + ipv6], labels=tuple(sorted(labels)), labels_pending=pending
         )
         if local:
-            self.attachments[id_] = Attachment("boot", number, "", "eth0", port(number), names.peer(id_))
+            self.attachments[id_] = Attachment(
+                "boot", number, "", "eth0", port(number), names.peer(id_), allow=allow
+            )
         self.tables.endpoint_changed(id_, NET)
 
     def remove_endpoint(self, number):

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import structlog
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nftelements, nfttool
+from meshd.kernel.firewall import nftelements, nftforms, nfttool
 from meshd.kernel.firewall.nftsocket import NftSocket
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import kerneloptions, names
@@ -96,6 +96,8 @@ class Firewall:
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
+        self.forms: Sequence[str] = ()  # the texts between which the tables can change in place (nftforms.py)
+        self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
         self._extended = ""  # the chain that names the tables' extension, as last listed
         self._handles: list[
             int
@@ -130,7 +132,7 @@ class Firewall:
 
         The text is "" if there are no tables. The text is UNKNOWN if another program has modified the rules.
         It is also UNKNOWN if the tables were created neither from the text that we last wrote nor from the
-        text ``candidate``. Raises KernelError.
+        text ``candidate`` or one of ``forms``. Raises KernelError.
         """
         epoch = self.socket.epoch()
         if epoch == self._epoch:
@@ -143,7 +145,9 @@ class Firewall:
             listing, seal = self._listing(families)
             if seal and candidate and not self._text and seal[0] != _hash(candidate):
                 self.socket.options.test_used(candidate)  # the previous daemon may have adapted the text
-            texts = {_hash(self._adapted(text)): text for text in (self._text, candidate) if text}
+            texts = {
+                _hash(self._adapted(text)): text for text in (self._text, candidate, *self.forms) if text
+            }
             if (
                 seal is None
                 or seal[1] != listing
@@ -156,7 +160,7 @@ class Firewall:
                 self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
             self._text, self.elements = texts[seal[0]], held
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
-                self._commit({}, self.initial_elements(lambda _: {}))
+                self._commit({}, self._declared_in(self._text, self.initial_elements(lambda _: {})))
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
@@ -205,9 +209,13 @@ class Firewall:
         tables stay in place.
         """
         elements = dict(elements or {})
-        if self.current(text) == (text, elements):
+        found = self.current(text)
+        if found == (text, elements):
             return False
-        self._replace(text, elements)
+        if found[0] in self.forms and text in self.forms:
+            self._change_form(text, elements)
+        else:
+            self._replace(text, elements)
         return True
 
     def extend(self) -> None:
@@ -260,7 +268,27 @@ class Firewall:
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
         clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
         learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
-        self._load(clear, text, elements | learned)
+        self._load(clear, text, elements | self._declared_in(text, learned))
+        self._note_loaded(text, elements, epoch)
+
+    def _change_form(self, text: str, elements: Elements) -> None:
+        """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place."""
+        epoch, self._epoch = self._epoch, None
+        kerneloptions.check(self._adapted(text), self.socket.options.missing)
+        filled = {PREFIX + element.set for element in self.elements}
+        self._load(
+            nftforms.clearing(self.table, self._objects, text + self.extension, filled), text, elements
+        )
+        self._note_loaded(text, elements, epoch)
+
+    def _declared_in(self, text: str, elements: Elements) -> Elements:
+        """Leave out the elements of the sets that this form of the tables lacks."""
+        if not (self.forms and elements):
+            return elements
+        declared = {each.name for each in nftforms.declared(text) if each.kind != "chain"}
+        return {element: data for element, data in elements.items() if PREFIX + element.set in declared}
+
+    def _note_loaded(self, text: str, elements: Elements, epoch: int | None) -> None:
         self._text, self.elements, self.foreign = "", {}, set()
         if created := self._families():
             self._rewrite_wrong_sets(elements)
@@ -269,9 +297,12 @@ class Firewall:
 
     def _seal(self, text: str, families: list[str]) -> None:
         listing, old = self._listing(families)
-        chain = f"chain {families[0]} {self.table} {PREFIX}seal"
-        removal = f"delete {chain}_{old[0]}_{old[1]}\n" if old else ""
-        self.socket.run(f"{removal}add {chain}_{_hash(self._adapted(text))}_{listing}\n")
+        chain = f"chain {families[0]} {self.table}"
+        former = f"{PREFIX}seal_{old[0]}_{old[1]}" if old else ""
+        name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}"
+        self.socket.run((f"delete {chain} {former}\n" if old else "") + f"add {chain} {name}\n")
+        self._objects = [each for each in self._objects if each.name != former]
+        self._objects.append(nftforms.Object("chain", families[0], name))
 
     def _extension_script(self) -> str:
         family = self._declared.findall(self.extension)[0]
@@ -355,7 +386,7 @@ class Firewall:
         """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
-        self._handles, self._extended = [], ""
+        self._handles, self._extended, self._objects = [], "", []
         for family in families:
             output = self.socket.listing(family, self.table)
             try:
@@ -365,6 +396,8 @@ class Firewall:
             for item in items:
                 ((kind, value),) = item.items()
                 self._handles += [value["handle"]] if kind == "table" else []
+                if self.forms and kind in nftforms.KINDS:
+                    self._objects.append(nftforms.Object(kind, family, value["name"]))
                 if kind == "chain" and value["name"].startswith(_EXTENDED):
                     self._extended = value["name"]
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None

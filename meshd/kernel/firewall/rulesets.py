@@ -9,7 +9,7 @@ from meshd.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.plan.changes.kinds import NFT, Named
 from meshd.plan.elements import Element, Elements
 from meshd.plan.objects import Finding
-from meshd.plan.rulesets import Changes, Expiring, Ruleset
+from meshd.plan.rulesets import Changes, Expiring, Reduced, Ruleset
 
 
 class RulesetTables:
@@ -20,11 +20,13 @@ class RulesetTables:
         self._sets = ruleset.sets
         self._firewall = core.sibling(ruleset.name, ruleset.sets)
         self._firewall.initial_elements = ruleset.initial_elements
+        self._reduced: Reduced | None = None  # the tables' form, or None for the full one
         self._text = ruleset.text(self._firewall.table)
-        self._display_name = (
-            NFT,
-            " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains),
-        )
+        if ruleset.reduced:
+            self._firewall.forms = [
+                self._text,
+                *(form.text(self._firewall.table) for form in ruleset.reduced),
+            ]
         self._wanted: Elements = {}
         # The nftables set elements that were in the kernel at start-up and that the feature has not asked for
         # since. None until the sets have been read.
@@ -52,12 +54,6 @@ class RulesetTables:
 
         Raises KernelError. The next call of ``change`` or ``repair`` then retries the write.
         """
-        if (chains := self._ruleset.chains) is not self._chains:
-            self._chains, self._text = chains, self._ruleset.text(self._firewall.table)
-            self._must_compare = True
-        if self._ruleset.extension and not self._firewall.extension:
-            self._firewall.extension = self._ruleset.extension(self._firewall.table)
-            self._must_compare = True
         existed = self._is_needed()
         puts = {element: data for element, data in changes.items() if data is not None}
         deletes = dict.fromkeys(changes.keys() - puts.keys(), b"")
@@ -67,6 +63,7 @@ class RulesetTables:
         if self._inherited:
             for element in changes:
                 self._inherited.pop(element, None)
+        self._choose_form()
         written, self._written = self._written, False
         if written and not self._must_compare and existed and self._is_needed():
             self._firewall.change(puts, deletes)
@@ -140,6 +137,24 @@ class RulesetTables:
         """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
         return self._firewall.relearn(old, new)
 
+    @property
+    def _display_name(self) -> Named:
+        families = (self._reduced or self._ruleset).chains
+        return NFT, " and ".join(f"table {each} {self._firewall.table}" for each in families)
+
+    def _choose_form(self) -> None:
+        """Choose the smallest form of the tables that takes the wanted and the inherited elements."""
+        ruleset, firewall, held = self._ruleset, self._firewall, (self._wanted, self.inherited)
+        enough = (form for form in ruleset.reduced if all(each.keys() <= form.elements for each in held))
+        reduced, chains = next(enough, None), ruleset.chains
+        if reduced is not self._reduced or chains is not self._chains:
+            self._reduced, self._chains = reduced, chains
+            self._text, firewall.extension = (reduced or ruleset).text(firewall.table), ""
+            self._must_compare = True
+        if ruleset.extension and not (reduced or firewall.extension):
+            firewall.extension = ruleset.extension(firewall.table)
+            self._must_compare = True
+
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)
 
@@ -152,6 +167,7 @@ class RulesetTables:
                 for element, data in held.items()
                 if element not in self._wanted and elements.fits(self._sets[element.set], element.key, data)
             }
+            self._choose_form()
         wanted, self._must_compare = self._inherited | self._wanted, False
         text, have = self._firewall.current(self._text)
         if text != (self._text if wanted else ""):

@@ -23,6 +23,7 @@ from meshd.services.ports import hostaccess
 from meshd.services.ports.rules import Tables
 from tests.lab.labtools import long_except
 from tests.support import nfts
+from tests.support.policy import Model
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS)
@@ -91,6 +92,31 @@ def assert_exact(netns, firewall):
         sibling = firewall.sibling(ruleset.name, ruleset.sets)
         text = ruleset.text(sibling.table)
         assert netns.call(sibling.current, text) == (text, examples(ruleset.sets))
+
+
+@pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
+def test_tracked_connections_stay_while_the_policys_tables_change_form(netns, start, monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    model = Model()
+    tables = RulesetTables(model.tables, start())
+
+    def write():
+        model.tables.shrink()
+        netns.call(tables.change, model.tables.take_changes())
+        assert netns.call(tables.findings, None) == ([], [])
+        return [usage.expires_s <= 3600 for usage in netns.call(tables.counters, "open_in4").values()]
+
+    model.endpoint(2, ipv6=False)
+    write()
+    # A copy of this entry would get the set's own timeout, which is longer.
+    netns.run("nft", 'add element bridge meshd_policy m_open_in4 { "mh1" . 10.0.0.1 . 1 . 2 timeout 1h }')
+    model.endpoint(3)
+    assert write() == [True]
+    isolation = model.isolate()
+    assert write() == [True]
+    model.remove(isolation)
+    assert write() == [True]
+    netns.run("nft", "-f", "-", input="flush ruleset\n" + netns.run("nft", "list", "ruleset").stdout)
 
 
 @pytest.mark.parametrize(("old", "new"), each_of(*itertools.pairwise(RELEASES)))

@@ -7,13 +7,14 @@ import pytest
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import released_package
+from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS, set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
 
-BEFORE_TRACKING = "a8b0113"
+BEFORE_TRACKING, PREVIOUS = "a8b0113", "ffeedbf2"
 HIGH = 50051
 
 
@@ -193,6 +194,40 @@ def test_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, serving, s
     with pytest.raises(ConnectionResetError):
         exchange(served[0])
     assert all(map(exchange, opened))
+
+
+@pytest.mark.parametrize("isolated_by", ["previous", "this"])
+def test_connections_without_a_policy_are_known_after_a_change_of_version(
+    lab2, new_network, serving, stack, isolated_by
+):
+    host, network, opened, served = lab2.hosts[1], new_network(), [], []
+    web, db = serving(lab2.hosts[0], "web", network=network), serving(host, "db", network=network)
+
+    def call_both_ways():
+        host.wait_in_sync()
+        for calls, client, server in ((opened, db, web), (served, web, db)):
+            calls += (stack.enter_context(connect(client.ns, server.v4, HIGH, each)) for each in PROTOCOLS)
+        assert all(map(exchange, opened + served))
+
+    def only_tracks():
+        return "m_watched" not in host.run("nft", "-t", "list", "table", "bridge", "meshd_policy").stdout
+
+    wait_for("the verdicts of earlier tests to go", NOTICED_S, only_tracks)
+    call_both_ways()
+    with released_package(lab2, PREVIOUS) as old:
+        try:
+            for version in [(old,), ()][: 1 + (isolated_by == "this")]:
+                host.stop()
+                host.start(*version)
+                call_both_ways()
+                assert only_tracks() == (not version)
+            policy(lab2, "isolate", network, "--select", "db")
+            assert all(map(exchange, opened))
+            with promise("the policy lets no forbidden packet through"):
+                assert all(map(is_silent, served))
+        finally:
+            host.stop()
+            host.start()
 
 
 def test_the_next_owner_of_an_address_cannot_answer_flows_to_the_last_one(lab2, overlay, attach, stack):

@@ -41,7 +41,7 @@ def test_a_policy_counts_as_lost_after_its_isolated_endpoints_are_detached(lost)
     assert model.tables.wanted() == inherited
     model.remove_endpoint(3)
     model.tables.release_lost()
-    assert (model.tables.wanted(), [*model.tables.lost]) == ({}, [NET])
+    assert (model.form(), [*model.tables.lost]) == ("dual", [NET])
     model.tables.recorded.add(NET)
     model.tables.release_lost()
     assert not model.tables.lost
@@ -58,7 +58,7 @@ def test_a_container_without_a_record_keeps_its_rules_until_it_is_adopted(lost):
     assert model.tables.wanted() == inherited
     waiting.clear()
     model.tables.release_lost()
-    assert not model.tables.wanted()
+    assert model.form() == "dual"
 
 
 async def adopted_site():

@@ -2,9 +2,13 @@
 
 import random
 
+import msgspec
+import pytest
+
 from meshd.policy.classes import ClassNumbers, PeerClass
+from meshd.policy.needs import VERDICTS
 from meshd.policy.selectors import HOST
-from tests.support.policy import LOCAL, NET, REMOTE, Model, port
+from tests.support.policy import LOCAL, NET, NETWORK, REMOTE, Model, port
 
 
 def test_elements_that_follow_changes_equal_those_computed_at_a_start(seed):
@@ -16,7 +20,8 @@ def test_elements_that_follow_changes_equal_those_computed_at_a_start(seed):
             model.mutate(dice)
         model.tables.take_changes()
         restarted = model.restarted()
-        assert restarted.take_changes() == model.tables.wanted()
+        lingering = {model.tables.key("tracking", VERDICTS): b""}
+        assert restarted.take_changes() | lingering == model.tables.wanted() | lingering
         model.policies.listeners.pop()
 
 
@@ -40,20 +45,58 @@ def test_a_change_touches_as_many_elements_among_many_rules_and_peers_as_among_f
     assert touched(3) == touched(300) == [0, 4, 1020, 4]
 
 
-def test_only_tracking_is_left_after_the_last_isolated_port_is_deleted():
+def test_a_detached_port_stays_isolated_until_it_is_deleted():
     model = Model()
     model.endpoint(2)
     model.endpoint(3, "app=db")
     model.allow("outside", "app=db")
     model.allow("c2", "app=db")
-    assert [each.set for each in model.tables.take_changes()] == ["tracking"]
+    assert model.form() == "dual"
     model.isolate("app=db")
     model.tables.take_changes()
     model.remove_endpoint(3)
     model.tables.take_changes()
     assert model.tables.key("enforced_in", port(3)) in model.tables.wanted()
     model.tables.port_deleted(port(3))
-    assert [each.set for each in model.tables.wanted()] == ["tracking"]
+    assert {each.set for each in model.tables.wanted()} == {"tracking"}
+
+
+def test_the_tables_grow_with_their_first_use_and_shrink_with_the_isolation_and_the_network():
+    model = Model()
+    isolation = model.isolate("app=db")
+    model.endpoint(REMOTE, "app=db", local=False)
+    assert model.form() == "none"
+    model.endpoint(2, ipv6=False)
+    assert model.form() == "ipv4"
+    model.endpoint(3, "app=db", ipv6=False)
+    assert model.form() == "full"
+    for number in (2, 3):
+        model.remove_endpoint(number)
+    model.tables.take_changes()
+    model.tables.port_deleted(port(3))
+    model.tables.shrink()
+    assert model.form() == "full", "the next isolated container would have to wait for the rules"
+    model.remove(isolation)
+    model.tables.shrink()
+    assert model.form() == "ipv4"
+    del model.networks[NET]
+    model.tables.network_changed(NET)
+    assert model.form() == "none"
+
+
+@pytest.mark.parametrize("why", ["address", "endpoint forwards", "network forwards", "no record"])
+def test_ipv6_is_tracked_once_a_container_can_send_it(why):
+    model = Model()
+    model.endpoint(2, ipv6=False)
+    model.endpoint(3, ipv6=why == "address", allow=("forwarding",) * (why == "endpoint forwards"))
+    if why == "network forwards":
+        model.networks[NET] = msgspec.structs.replace(NETWORK, options={"allow": "forwarding"})
+        model.tables.network_changed(NET)
+    if why == "no record":
+        model.tables.unadopted = lambda: {port(4): b"?" * 16}
+        model.tables.keep_inherited({})
+    model.tables.shrink()
+    assert model.form() == "dual"
 
 
 def test_classes_whose_hashes_collide_get_different_numbers():

@@ -1,0 +1,46 @@
+"""Writes the nft commands that turn one form of a feature's tables into another (plan/rulesets.py). No I/O.
+
+Recreating the tables would lose the set elements that packets add between reading the old sets and loading
+the new ones. So the sets and chains that both forms have stay in the kernel, and only lose their rules.
+"""
+
+import re
+from collections.abc import Container, Iterator, Sequence
+from typing import NamedTuple
+
+KINDS = ("chain", "set", "map")
+_DECLARATION = re.compile(r"^\t?(table|chain|set|map) (\w+) ", re.MULTILINE)
+
+
+class Object(NamedTuple):
+    """A chain, set or map in one of the tables."""
+
+    kind: str
+    family: str
+    name: str
+
+
+def declared(script: str) -> Iterator[Object]:
+    """Yield the objects that an nft script declares within its tables."""
+    family = ""
+    for kind, word in _DECLARATION.findall(script):
+        if kind == "table":
+            family = word
+        else:
+            yield Object(kind, family, word)
+
+
+def clearing(table: str, existing: Sequence[Object], script: str, emptied: Container[str]) -> str:
+    """Return the commands to run before ``script``. The sets named in ``emptied`` lose their elements."""
+    staying = {*declared(script)}
+    families = {each.family for each in staying}
+    commands = [
+        f"{'flush' if family in families else 'delete'} table {family} {table}\n"
+        for family in dict.fromkeys(each.family for each in existing)
+    ]
+    for each in (each for each in existing if each.family in families):
+        if each not in staying:
+            commands.append(f"delete {each.kind} {each.family} {table} {each.name}\n")
+        elif each.kind != "chain" and each.name in emptied:
+            commands.append(f"flush {each.kind} {each.family} {table} {each.name}\n")
+    return "".join(commands)

@@ -1,0 +1,207 @@
+"""A host without an isolation has only the rules for tracking, and its connections outlast a change of rules."""
+
+import contextlib
+import itertools
+import socket
+import struct
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+
+import pytest
+
+from meshd.kernel.firewall import nflog
+from meshd.plan import names
+from meshd.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
+from meshd.plan.served import SERVICES_MAC
+from meshd.policy import connections, trackingonly
+from meshd.policy.reusedports import LINGER_S
+from meshd.policy.tracking import FLOW_S, HALF_CLOSED_S
+from tests.support.policy import Model, id_of, ips, port
+from tests.support.policy_bridge import Call, flow
+
+FIN, SYN, RST, PSH, ACK = 1, 2, 4, 8, 16
+TCP, UDP, SCTP, GRE = 6, 17, 132, 47
+OWN_MAC, PEER_MAC = b"\2\0\0\0\0\2", b"\2\0\0\0\0\5"
+COMPARED = [*trackingonly.sets([4, 6]), "reused4", "reused6"]
+
+
+class Bridge:
+    """A bridge with one endpoint, to and from which the test sends frames of its own making."""
+
+    def __init__(self, netns, stack, script):
+        self.netns, self.copy = netns, connections.Connections("meshd_policy", None)
+        netns.run("sysctl", "-qew", "net.ipv6.conf.default.disable_ipv6=1")
+        netns.run("sysctl", "-qew", *(f"net.bridge.bridge-nf-call-{each}tables=0" for each in ("ip", "ip6")))
+        links = ["link add host up type bridge mcast_snooping 0"]
+        for name, end in ((port(2), "own"), (names.vxlan(id_of(5)), "far")):
+            links += [f"link add {name} up master host type veth peer name {end}", f"link set {end} up"]
+        netns.run("ip", "-batch", "-", input="\n".join(links))
+        netns.run("nft", "-f", "-", input=script)
+        self.log = stack.enter_context(contextlib.closing(netns.call(nflog.PacketLog, CONNECTION_LOG_GROUP)))
+        self.sockets = {}
+        for sender, device in {"own": "own", "far": "far", "host": "host", "check": "host"}.items():
+            sock = stack.enter_context(netns.call(socket.socket, socket.AF_PACKET, socket.SOCK_RAW))
+            sock.setsockopt(
+                socket.SOL_SOCKET, socket.SO_PRIORITY, HEALTH_CHECK_PRIORITY * (sender == "check")
+            )
+            sock.bind((device, 0))
+            self.sockets[sender] = sock
+
+    def entries_after(self, frames, peer):
+        """Return the entries for a peer, each with the order of its timeout."""
+        for sender, frame in frames:
+            self.sockets[sender].send(frame)
+        found = connections.entries(self.netns.call(self.copy.dump, COMPARED))
+        return {
+            entry: sum(usage.expires_s > limit for limit in (LINGER_S, FLOW_S, HALF_CLOSED_S))
+            for entry, usage in found
+            if entry.key[16:].startswith(peer)
+        }
+
+
+def segments(random):
+    """Yield (whether the endpoint sends, flags): handshakes and closes with losses, and stray segments."""
+    for _ in range(random.randint(1, 6)):
+        one = random.random() < 0.5
+        handshake = [(one, SYN), (not one, SYN | ACK), (one, ACK)]
+        close = [(one, FIN | ACK), (not one, FIN | PSH | ACK), (one, ACK)]
+        steps = random.choice([handshake] * 3 + [close, close, [(one, RST)], [(one, random.randrange(32))]])
+        yield from (step for step in steps if random.random() < 0.85)
+
+
+def conversation(random, version, peer):
+    """Yield the sender and the bytes of some frames between the endpoint and a peer."""
+    own, icmp = ips(2)[version == 6], 1 if version == 4 else 58
+    protocol = random.choice([TCP] * 8 + [UDP, SCTP, GRE, icmp])
+    for outbound, flags in segments(random):
+        order = 1 if outbound else -1
+        body = struct.pack("!HHIIBB6x", *(80, 6000)[::order], 1, random.choice([1, 1, 2]), 0x50, flags)
+        if protocol == icmp:
+            body = bytes([random.choice([0, 3, 8, 13] if version == 4 else [1, 128, 129, 135])]) + bytes(19)
+        ends, later_fragment = b"".join((own, peer)[::order]), random.random() < 0.03
+        if version == 4:
+            header = struct.pack("!HBxH2xHBB2x", 0x0800, 0x45, 40, later_fragment, 64, protocol) + ends
+        else:
+            more = struct.pack("!BxH4x", protocol, 8) if later_fragment else b""
+            header = struct.pack("!HB3xHBB", 0x86DD, 0x60, 20 + len(more), 44 if more else protocol, 64)
+            header += ends + more
+        source, destination = (OWN_MAC, PEER_MAC)[::order]
+        destination = random.choice([destination] * 8 + [b"\xff" * 6, SERVICES_MAC])
+        sender = "own" if outbound else random.choice(["far"] * 10 + ["host"] * 5 + ["check"])
+        yield sender, destination + source + header + body
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("versions", [[4], [4, 6]], ids=["ipv4", "dual"])
+def test_both_forms_record_the_same_entries_and_log_the_same_changes(make_netns, versions, seed):
+    random, tables, filled = Random(seed), Model().tables, set()
+    scripts = (
+        tables.text("meshd_policy") + tables.extension("meshd_policy"),
+        tables.reduced[6 in versions].text("meshd_policy"),
+    )
+    with contextlib.ExitStack() as stack:
+        full, reduced = (Bridge(make_netns(), stack, script) for script in scripts)
+        for number in range(10, 310):
+            version = random.choice(versions)
+            peer = ips(number)[version == 6]
+            frames = [*conversation(random, version, peer)]
+            expected = full.entries_after(frames, peer)
+            assert reduced.entries_after(frames, peer) == expected, [(by, each.hex()) for by, each in frames]
+            filled |= {entry.set.rstrip("46") for entry in expected}
+        assert filled == {name.rstrip("46") for name in COMPARED} - {"tracking", "unsure"}
+        logs = [
+            [(each.prefix, each.packet) for each in nflog.parse(one.log.take())] for one in (full, reduced)
+        ]
+        arrived = min(map(len, logs))  # the kernel sends the log in batches
+        assert arrived > 100
+        assert logs[1][:arrived] == logs[0][:arrived]
+
+
+def ruleset(site):
+    return site.host.run("nft", "-t", "list", "ruleset").stdout
+
+
+def lift(site, isolation):
+    site.remove(isolation)
+    site.tables.shrink()
+    site.write()
+
+
+@pytest.mark.guest
+def test_the_verdicts_come_with_the_first_isolation_and_go_with_the_last(site):
+    kinds = [*itertools.product(("tcp", "udp"), [80], (4, 6))]
+    opened, served = ([site.call(flow(*ends, *kind)) for kind in kinds] for ends in ((3, 2), (4, 3)))
+    assert all(each.completes(True) for each in opened + served)
+    before = ruleset(site)
+    assert "drop" not in before
+    site.copy.close()  # the entries must not depend on the daemon's copy
+    isolation = site.isolate("c3")
+    site.write()
+    assert "drop" in ruleset(site)
+    lift(site, isolation)
+    assert sorted(line for line in ruleset(site).splitlines() if "m_seal" not in line) == sorted(
+        line for line in before.splitlines() if "m_seal" not in line
+    )
+    site.isolate("c3")
+    site.write()
+    assert {each.carries(True) for each in opened} == {(True, True)}
+    assert {each.carries(False) for each in served} == {(False, False)}
+    assert site.host.call(site.in_kernel.findings, None) == ([], [])
+
+
+def test_connections_that_open_while_the_rules_change_are_remembered(site):
+    site.write()
+    ends, done = flow(3, 2), threading.Event()
+    site.server(*ends[1:])
+
+    def open_calls():
+        calls = []
+        while len(calls) < 400 and not done.wait(0.005):
+            calls.append(site.stack.enter_context(contextlib.closing(Call(site, ends))))
+            assert calls[-1].completes(True)
+        return calls
+
+    with ThreadPoolExecutor(1) as pool:
+        opening = pool.submit(open_calls)
+        isolation = site.isolate("c3")
+        site.write()
+        lift(site, isolation)
+        site.isolate("c3")
+        site.write()
+        done.set()
+    assert {each.carries(True) for each in opening.result()} == {(True, True)}
+
+
+def test_a_restarted_daemon_keeps_the_verdicts_until_its_records_are_in_sync(site):
+    isolation = site.isolate("c3")
+    site.write()
+    site.remove(isolation)
+    site.tables = site.restarted()
+    site.in_kernel = site.kernel.tables_of(site.tables)
+    assert not site.passes(flow(2, 3), False)
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert site.passes(flow(2, 3), True)
+    assert "drop" not in ruleset(site)
+
+
+def test_a_ruleset_that_was_saved_before_the_isolation_gets_its_verdicts_back(site):
+    site.write()
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    site.isolate("c3")
+    call = site.call(flow(3, 2))
+    assert call.completes(True)
+    site.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert call.carries(True) == (True, True)
+    assert not site.passes(flow(2, 3), False)
+
+
+def test_connections_that_are_older_than_a_flush_follow_a_later_isolation(site):
+    opened, served = site.call(flow(3, 2)), site.call(flow(2, 3))
+    assert opened.completes(True)
+    assert served.completes(True)
+    site.flush()
+    site.isolate("c3")
+    site.write()
+    assert (opened.carries(True), served.carries(False)) == ((True, True), (False, False))
