@@ -89,8 +89,9 @@ def main(argv: list[str] | None = None) -> int:
             from meshd import fips
 
             fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
-            from meshd import daemon  # imported late, because --check does not need it
+            from meshd import codecopy, daemon  # imported late, because --check does not need them
 
+        codecopy.install()
         if daemon.main(settings, Path(options.config)):
             return EXIT_LEFT
     except ConfigError as error:

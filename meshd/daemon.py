@@ -25,7 +25,7 @@ from meshd.bridges import ports
 from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.docker import binding
-from meshd.docker.context import DockerContext
+from meshd.docker.feature import DockerFeature
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, hostaccess, lan
 from meshd.errors import MeshdError, Unavailable
@@ -145,7 +145,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
         cni_server, cni = await open_cni(features.cni.ctx, run_dir, passed.take("cni"), watchdog.loop("cni"))
         await nursery.start(cni_server.serve)
-        plugin = _docker(features.docker.ctx, passed, watchdog)
+        plugin = _docker(features.docker, passed, watchdog)
         if plugin is not None:
             await nursery.start(plugin.run)
         dns = passed.take("dns")
@@ -223,9 +223,9 @@ async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: obje
         log.warning("start", error=error.what)
 
 
-def _docker(docker_ctx: DockerContext, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
+def _docker(docker: DockerFeature, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
     """Create the server for Docker's plugin socket, unless the configuration disables it."""
-    cluster = docker_ctx.cluster
+    cluster = docker.cluster
     path = cluster.settings.host.docker_plugin_socket
     if not path:
         return None
@@ -235,9 +235,7 @@ def _docker(docker_ctx: DockerContext, passed: PassedSockets, watchdog: Watchdog
         remedy = "systemctl unmask meshd-docker.socket && systemctl restart meshd"
         cluster.alarms.update(NO_DOCKER, NO_DOCKER(why, hint, remedy=remedy) if why else None)
 
-    # At boot, dockerd's first requests arrive before the task that starts the helper. They must wait for it.
-    docker_ctx.dns_proxies.expected = True
-    return DockerServer(docker_ctx, path, passed.take("docker"), troubled, watchdog.loop("docker"))
+    return DockerServer(docker, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 
 
 async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:

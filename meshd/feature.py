@@ -1,9 +1,10 @@
 """How a package declares what it adds to the daemon. features.py builds all features."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from meshd.http.route import Route
+from meshd.ondemand import Deferred
 from meshd.runtime.hooks import Hooks
 
 F = TypeVar("F")
@@ -28,10 +29,18 @@ class Feature:
     metrics belong to the class, so that the manual can list them without a running daemon.
     """
 
-    routes: ClassVar[Sequence[Route]] = ()
+    routes: ClassVar[Sequence[Route | Deferred[Route]]] = ()
     """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
     metrics: ClassVar[Sequence[Metric[Any]]] = ()
 
     def hooks(self) -> Iterator[Hooks]:
         """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""
         yield from ()
+
+
+async def load_routes(entries: Iterable[Route | Deferred[Route]]) -> list[Route]:
+    """Return the routes that entries of ``Feature.routes`` stand for."""
+    routes: list[Route] = []
+    for each in entries:
+        routes += await each.load() if isinstance(each, Deferred) else [each]
+    return routes

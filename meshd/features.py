@@ -9,9 +9,8 @@ from meshd.bridges.feature import BridgesFeature
 from meshd.clients.feature import ClientsFeature
 from meshd.cni.feature import CniFeature
 from meshd.conflicts.feature import ConflictsFeature
-from meshd.diagnose.doctor import Doctor
+from meshd.diagnose.context import Context, Doctor
 from meshd.diagnose.feature import DiagnoseFeature
-from meshd.diagnose.targets import Context
 from meshd.dns.feature import DnsFeature
 from meshd.docker.feature import DockerFeature
 from meshd.endpoints.feature import EndpointsFeature

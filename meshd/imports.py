@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
-DEFERRED = ("asyncio", "bz2", "difflib", "idna", "lzma", "ssl", "tarfile")
+DEFERRED = ("asyncio", "bz2", "difflib", "idna", "lzma", "ssl", "tarfile", "tempfile")
 """Modules that are loaded at the first use of one of their attributes."""
 
 _OPENSSL_HASHES = "_hashlib"
@@ -37,6 +37,7 @@ def sparingly() -> Iterator[None]:
     if sys.version_info >= (3, 12):
         logging.logAsyncioTasks = False  # otherwise the log record that structlog creates would load asyncio
     placeholders: dict[str, Any] = {name: _Deferred(name) for name in DEFERRED}
+    placeholders["rich"] = None  # structlog imports it if it is installed, to colour tracebacks
     # hashlib then uses Python's own implementations, unless the distribution has left them out.
     if all(map(importlib.util.find_spec, ("_md5", "_sha1", _OWN_SHA256, "_sha3"))):
         placeholders[_OPENSSL_HASHES] = None

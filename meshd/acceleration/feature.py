@@ -13,6 +13,7 @@ from meshd.hosts.reload import Reloaded
 from meshd.http.exchange import NDJSON, Response
 from meshd.http.route import Call, Content, EmptyShape, Route
 from meshd.monitor.prober import Prober
+from meshd.ondemand import on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 
@@ -37,19 +38,28 @@ class Accelerator:
         settings = self._cluster.settings
         marker = Path(settings.host.run_dir, MARKER)
         if not settings.acceleration.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
-            from meshd.acceleration import leftovers
-
-            await leftovers.remove(self._cluster.reconciler, self.rules, settings.vxlan.port, marker)
+            await self._remove_leftovers(marker)
         while True:
             await self._until(enabled=True)
-            from meshd.acceleration.session import Session
+            await self._run_session()
 
-            async with trio.open_nursery() as nursery:
-                self._session = Session(self._cluster, self.rules, self._objection)
-                nursery.start_soon(self._session.run)
-                await self._until(enabled=False)
-                nursery.cancel_scope.cancel()
-            self._session = None
+    @on_demand
+    async def _remove_leftovers(self, marker: Path) -> None:
+        from meshd.acceleration import leftovers
+
+        cluster = self._cluster
+        await leftovers.remove(cluster.reconciler, self.rules, cluster.settings.vxlan.port, marker)
+
+    @on_demand
+    async def _run_session(self) -> None:
+        from meshd.acceleration.session import Session
+
+        async with trio.open_nursery() as nursery:
+            self._session = Session(self._cluster, self.rules, self._objection)
+            nursery.start_soon(self._session.run)
+            await self._until(enabled=False)
+            nursery.cancel_scope.cancel()
+        self._session = None
 
     async def _until(self, *, enabled: bool) -> None:
         while self._cluster.settings.acceleration.enabled != enabled:

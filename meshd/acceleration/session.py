@@ -3,19 +3,17 @@
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
 
 from meshd.acceleration import ipsec, leftovers, request
+from meshd.acceleration.datapath import Datapath
+from meshd.acceleration.maps import Maps
 from meshd.acceleration.rules import Sampling
 from meshd.acceleration.status import INACTIVE, MARKER, AccelerationShape
 from meshd.errors import KernelError, MeshdError
 from meshd.runtime.cluster import Cluster
-
-if TYPE_CHECKING:
-    from meshd.acceleration.datapath import Datapath
 
 log = structlog.get_logger("meshd.acceleration")
 
@@ -64,10 +62,6 @@ class Session:
     async def _accelerate(self) -> None:
         cluster, reconciler = self._cluster, self._cluster.reconciler
         descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
-        # Imported only now that the installed files are known to be of this daemon's version.
-        from meshd.acceleration.datapath import Datapath
-        from meshd.acceleration.maps import Maps
-
         datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
         try:
             with ipsec.subscribe() as events:
@@ -91,7 +85,7 @@ class Session:
             with trio.CancelScope(shield=True):
                 await self._close(datapath)
 
-    async def _close(self, datapath: "Datapath") -> None:
+    async def _close(self, datapath: Datapath) -> None:
         cluster, reconciler = self._cluster, self._cluster.reconciler
         await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, None)
         await reconciler.set_bypass(None)

@@ -1,6 +1,6 @@
 """Finds a request's route, checks that the caller may use it, and writes the audit log."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 from urllib.parse import unquote
 
@@ -8,28 +8,37 @@ import msgspec
 import structlog
 import trio
 
-from meshd.api.routes import ROUTES
 from meshd.errors import Forbidden, MeshdError, NotFound
-from meshd.feature import Feature
+from meshd.feature import Feature, load_routes
 from meshd.http.body import decode
 from meshd.http.credentials import Access
 from meshd.http.errors import WrongMethod
 from meshd.http.exchange import Request, Response, audit
 from meshd.http.route import QUOTED_MAX_CHARS, Call, Route
+from meshd.ondemand import Deferred
 
 
 class Api:
     """Serves the routes of ``features``. ``handle`` is the handler for http.Server."""
 
     def __init__(self, features: Sequence[Feature], access: Access, *, log: Any = None) -> None:
-        self._feature_of = {route: feature for feature in features for route in feature.routes}
+        self._by_resource: dict[str, list[tuple[Feature, Route | Deferred[Route]]]] = {}
+        for feature in features:
+            for entry in feature.routes:
+                for name in entry.names if isinstance(entry, Deferred) else [resource_of(entry.path)]:
+                    self._by_resource.setdefault(name, []).append((feature, entry))
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
 
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
-        route, path_value = find_route(request.method, request.path)
+        feature_of = {
+            route: feature
+            for feature, entry in self._by_resource.get(resource_of(request.path), ())
+            for route in await load_routes([entry])
+        }
+        route, path_value = find_route(feature_of, request.method, request.path)
 
         def record(result: str, error: str = "") -> None:
             if route.verb:
@@ -41,7 +50,7 @@ class Api:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(self._feature_of[route], Call(request, path_value))
+            response = await route.answer(feature_of[route], Call(request, path_value))
         except MeshdError as error:
             record(error.code, error.what)
             raise
@@ -88,14 +97,12 @@ def audit_object(request: Request, route: Route) -> str:
     return " ".join(words)[:QUOTED_MAX_CHARS]
 
 
-_BY_LENGTH: dict[int, list[tuple[list[str], Route]]] = {}
-"""Maps a number of path segments to the routes of that length, each with its segments."""
-for _route in ROUTES:
-    _segments = _route.path.split("/")
-    _BY_LENGTH.setdefault(len(_segments), []).append((_segments, _route))
+def resource_of(path: str) -> str:
+    """Return a path's first two segments, such as /v1/networks."""
+    return "/".join(path.split("/", 3)[:3])
 
 
-def find_route(method: str, path: str) -> tuple[Route, str]:
+def find_route(routes: Iterable[Route], method: str, path: str) -> tuple[Route, str]:
     """Return a request's route and the value of its path variable.
 
     HEAD uses GET's route, and the connection omits the body (RFC 9110, 9.3.2). Raises NotFound, or
@@ -104,7 +111,9 @@ def find_route(method: str, path: str) -> tuple[Route, str]:
     wanted = "GET" if method == "HEAD" else method
     segments = path.split("/")
     allowed: list[str] = []
-    for pattern, route in _BY_LENGTH.get(len(segments), ()):
+    for route in routes:
+        if len(pattern := route.path.split("/")) != len(segments):
+            continue
         if all(want == got or (want[:1] == "{" and got) for want, got in zip(pattern, segments, strict=True)):
             if route.method == wanted:
                 return route, unquote(segments[-1]) if route.variable else ""

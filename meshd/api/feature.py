@@ -1,8 +1,8 @@
 """The routes, metrics and queries that span all features."""
 
 from collections.abc import Iterator
+from functools import partial
 
-from meshd.api import report
 from meshd.api.metrics import (
     KINDS,
     MetricsPage,
@@ -19,9 +19,11 @@ from meshd.hosts.expiry import Expiry
 from meshd.hosts.health import health, problems
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.networks import networks
+from meshd.ondemand import Deferred, on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import EventLog
 from meshd.runtime.hooks import Hooks
+from meshd.runtime.query import Handler
 
 METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",
@@ -99,10 +101,14 @@ class ApiFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for this host's diagnostic files."""
-        yield Hooks(queries=[report.QUERY.answered_by(self._report)])
+        yield Hooks(queries=[Deferred(("report",), self._handlers)])
 
-    async def _report(self, _: None) -> dict[str, str]:
-        return await report.local_files(
+    @on_demand
+    async def _handlers(self) -> list[Handler]:
+        from meshd.api import report
+
+        files = partial(
+            report.local_files,
             self.cluster,
             self.resolver,
             self.mtu_watch,
@@ -113,3 +119,4 @@ class ApiFeature(Feature):
             self.metrics_page,
             self.examiner,
         )
+        return [report.QUERY.answered_by(lambda _: files())]

@@ -4,18 +4,16 @@ prometheus_client is imported on the first request, because it pulls in a web se
 megabytes.
 """
 
-import importlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
-
-import trio
 
 from meshd import __version__
 from meshd.feature import Feature
 from meshd.hosts.expiry import Expiry
 from meshd.http.exchange import Response
 from meshd.node import Node
+from meshd.ondemand import on_demand
 from meshd.runtime.clock import Clock
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
@@ -27,20 +25,17 @@ REFUSED = "refused "
 """The prefix of the gossip counters (Node.counters) for refused messages. The reason follows the prefix."""
 
 
-def load() -> None:
-    """Import prometheus_client. This blocks, so call it in a thread."""
-    importlib.import_module("prometheus_client")
-
-
 class MetricsPage:
     """The metrics of ``features``. This is also the collector that prometheus_client calls."""
 
     def __init__(self, features: Sequence[Feature]) -> None:
         self._features = features
 
+    @on_demand
     async def response(self) -> Response:
         """Answer a request for the metrics."""
-        await trio.to_thread.run_sync(load)  # the first import takes tens of milliseconds
+        import prometheus_client.core  # noqa: F401 - for render and collect
+
         return Response(body=self.render(), content_type=CONTENT_TYPE)
 
     def render(self) -> bytes:

@@ -9,6 +9,7 @@ from meshd.acceleration.feature import Accelerator
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import status
 from meshd.diagnose import doctor
+from meshd.diagnose.context import Doctor
 from meshd.diagnose.routes import diff
 from meshd.dns.server import Resolver
 from meshd.endpoints.views import EndpointFilter, endpoints
@@ -36,7 +37,7 @@ async def local_files(
     pod_enforcer: PodEnforcer,
     accelerator: Accelerator,
     metrics_page: MetricsPage,
-    examiner: doctor.Doctor,
+    examiner: Doctor,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))

@@ -9,16 +9,16 @@ import trio
 
 from meshd import __version__
 from meshd.acceleration.feature import Accelerator
-from meshd.api import openapi, report
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape, status
-from meshd.diagnose.routes import ALL_HOSTS
+from meshd.feature import load_routes
 from meshd.features import FEATURES
 from meshd.hosts.checksums import Offload
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.http.exchange import NDJSON, Response
-from meshd.http.route import SWITCH, Call, Content, Query, Route, json_response
+from meshd.http.route import ALL_HOSTS, SWITCH, Call, Content, Query, Route, json_response
 from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.ondemand import on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import Event, EventBus
 from meshd.services.table import ServiceTable
@@ -60,9 +60,12 @@ async def _get_metrics(
     return await metrics_page.response()
 
 
+@on_demand
 async def _get_openapi(call: Call) -> dict[str, Any]:
     """Get the OpenAPI description of this API."""
-    return await trio.to_thread.run_sync(openapi.describe, ROUTES)
+    from meshd.api import openapi
+
+    return await trio.to_thread.run_sync(openapi.describe, await all_routes())
 
 
 async def _get_version(call: Call) -> VersionShape:
@@ -100,8 +103,11 @@ async def _follow(bus: EventBus) -> AsyncGenerator[bytes, None]:
             yield _event_line(event)
 
 
+@on_demand
 async def _get_report(cluster: Cluster, call: Call) -> dict[str, dict[str, str]]:
     """Collect diagnostic files, by host name and file name. They contain no keys."""
+    from meshd.api import report
+
     hosts = cluster.alive() if call.switch("all") else [cluster.me]
     return await report.collect(cluster, hosts)
 
@@ -115,4 +121,8 @@ OWN_ROUTES = (
     Route("GET", "/v1/events", _list_events, query=(FOLLOW,)),
     Route("GET", "/v1/report", _get_report, query=(ALL_HOSTS,)),
 )
-ROUTES: tuple[Route, ...] = (*OWN_ROUTES, *(route for feature in FEATURES for route in feature.routes))
+
+
+async def all_routes() -> list[Route]:
+    """Load and return every route of the API."""
+    return await load_routes([*OWN_ROUTES, *(entry for feature in FEATURES for entry in feature.routes)])

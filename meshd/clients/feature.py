@@ -1,25 +1,33 @@
 """Connects WireGuard clients to the daemon."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
-from meshd.clients import listing, removal
 from meshd.clients.context import ClientContext
 from meshd.clients.firewall import PortCheck
 from meshd.clients.keeper import Keeper
 from meshd.clients.records import ClientTable
-from meshd.clients.routes import ROUTES
 from meshd.dns.server import Resolver
 from meshd.endpoints.context import EndpointContext
 from meshd.feature import Feature
+from meshd.http.route import Route
 from meshd.model import Kind
+from meshd.ondemand import Deferred, on_demand
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.query import Handler
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.clients.routes import ROUTES
+
+    return ROUTES
 
 
 class ClientsFeature(Feature):
     """Lets laptops and phones join a network through this host."""
 
-    routes = ROUTES
+    routes = (Deferred(("/v1/clients",), _routes),)
 
     def __init__(self, endpoint_ctx: EndpointContext, resolver: Resolver, host_key: bytes) -> None:
         cluster = endpoint_ctx.cluster
@@ -46,8 +54,14 @@ class ClientsFeature(Feature):
             tasks=[at_start],
             on_leave=[keeper.leave],
             jobs=[Job(keeper.sync_soon), Job(lambda: ports.check([*table.values()]))],
-            queries=[
-                listing.LIST.answered_by(partial(listing.list_here, ctx)),
-                removal.REMOVE.answered_by(partial(removal.remove_here, ctx)),
-            ],
+            queries=[Deferred(("clients", "client-remove"), self._handlers)],
         )
+
+    @on_demand
+    async def _handlers(self) -> list[Handler]:
+        from meshd.clients import listing, removal
+
+        return [
+            listing.LIST.answered_by(partial(listing.list_here, self.ctx)),
+            removal.REMOVE.answered_by(partial(removal.remove_here, self.ctx)),
+        ]

@@ -4,16 +4,23 @@ import os
 import socket
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+import trio
 
 from meshd import config
 from meshd.cni.context import CniContext
-from meshd.cni.operations import Cni
-from meshd.cni.records import QUEUE
+from meshd.cni.records import QUEUE, has_queued
 from meshd.errors import Unavailable
 from meshd.http.credentials import Access
+from meshd.http.exchange import Request, Response
 from meshd.http.listen import open_listeners
 from meshd.http.server import ApiServer, Server
+from meshd.ondemand import on_demand
 from meshd.runtime.watchdog import Heartbeat
+
+if TYPE_CHECKING:
+    from meshd.cni.operations import Cni
 
 CONNECTIONS = 512  # connection limit; after a boot, a runtime starts all its containers at once
 
@@ -21,9 +28,37 @@ CNI_SOCKET_NAME = "cni.sock"
 CNI_SOCKET_MODE = 0o600
 
 
+class DeferredCni:
+    """Loads the CNI operations when the first request arrives or is found in the queue."""
+
+    def __init__(self, ctx: CniContext, run_dir: Path) -> None:
+        self._ctx, self._run_dir = ctx, run_dir
+        self._cni: Cni | None = None
+        self._loading = trio.StrictFIFOLock()  # a DEL must not overtake the ADD that began the load
+
+    async def handle(self, request: Request) -> Response:
+        """Answer one request. Raises MeshdError if it is not in the executable's format."""
+        if self._cni is None or self._loading.locked():
+            async with self._loading:
+                self._cni = await self._load()
+        return await self._cni.handle(request)
+
+    async def catch_up(self) -> None:
+        """Process the requests that were queued while the daemon was down."""
+        if has_queued(self._run_dir):
+            await (await self._load()).catch_up()
+
+    @on_demand
+    async def _load(self) -> "Cni":
+        from meshd.cni.operations import Cni
+
+        self._cni = self._cni or Cni(self._ctx, self._run_dir)
+        return self._cni
+
+
 async def open_cni(
     ctx: CniContext, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Heartbeat | None = None
-) -> tuple[ApiServer, Cni]:
+) -> tuple[ApiServer, DeferredCni]:
     """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
     Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
@@ -36,7 +71,7 @@ async def open_cni(
         standing.close()
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
-    cni, access = Cni(ctx, run_dir), Access(os.geteuid(), None)
+    cni, access = DeferredCni(ctx, run_dir), Access(os.geteuid(), None)
     limit = config.CNI_BODY_MAX_BYTES
     server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)
     return ApiServer(standing, server), cni

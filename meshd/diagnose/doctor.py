@@ -9,24 +9,23 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType
-from typing import NamedTuple
 
 import msgspec
 import trio
 
 from meshd import __version__, shell
-from meshd.diagnose import hostsurvey, kubernetes, paused
+from meshd.diagnose import collisions, flushes, hostsettings, hostsurvey, kubernetes, paused
+from meshd.diagnose.context import CLOCK, Doctor
 from meshd.errors import KernelError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.peers import NO_TCP
 from meshd.model import HostId, text_first
-from meshd.monitor.local import LocalChecks
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
-from meshd.runtime.query import Handler, Query
+from meshd.runtime.query import Query
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 from meshd.swim.members import State
@@ -42,7 +41,6 @@ ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
 COMPARE_S = 3.0
 
-CLOCK = Query("clock", NoneType, int)  # the answer is Unix time in milliseconds
 EXAMINE = Query("doctor", NoneType, list[Finding], timeout_s=25.0)
 
 WATCHED = (
@@ -51,14 +49,6 @@ WATCHED = (
     "conntrack",
 )  # fmt: skip
 """The checks that doctor lists as ok unless they have an alarm. Other checks appear only with an alarm."""
-
-
-class Doctor(NamedTuple):
-    """The parts of the daemon that the checks read."""
-
-    cluster: Cluster
-    mtu_watch: MtuWatch
-    local_checks: LocalChecks
 
 
 def watched(cluster: Cluster, mtu_watch: MtuWatch) -> Iterator[Finding]:
@@ -205,8 +195,6 @@ async def _unnoticed(reconciler: Reconciler) -> Finding | None:
 
 async def examine(doctor: Doctor) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
-    from meshd.diagnose import collisions  # it loads the inventory, which an idle daemon does not need
-
     cluster, mtu_watch, local_checks = doctor
     with suppress(KernelError):
         await local_checks.run(thorough=True)
@@ -219,6 +207,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     found += [*await ask_others(cluster), *watched(cluster, mtu_watch)]
     found += kubernetes.checks(cluster)
     found += [finding for check in cluster.hooks.checks for finding in check()]
+    found += [*hostsettings.findings(cluster), *flushes.findings()]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()
@@ -235,12 +224,3 @@ async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Findin
     return [
         msgspec.structs.replace(each, host=cluster.host_name(host)) for host in wanted for each in found[host]
     ]
-
-
-def handlers(doctor: Doctor) -> list[Handler]:
-    """Return the handlers of doctor's queries."""
-
-    async def clock(_: None) -> int:
-        return doctor.cluster.clock.wall_ms()
-
-    return [EXAMINE.answered_by(lambda _: examine(doctor)), CLOCK.answered_by(clock)]

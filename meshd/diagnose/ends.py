@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from meshd.diagnose import backends, kubeservices, policy, published, services, targets
+from meshd.diagnose.context import Context
 from meshd.diagnose.requests import Ends, Replica, TraceRequest
-from meshd.diagnose.targets import Context, Trace, end_of, is_ours, packed, same_container
+from meshd.diagnose.targets import Trace, end_of, is_ours, packed, same_container
 from meshd.dns.zone import DOMAIN
 from meshd.model import EndpointId, text_ip
 from meshd.networks import networks

@@ -2,10 +2,11 @@
 
 from meshd import shell
 from meshd.diagnose import collect, faults
+from meshd.diagnose.context import Context
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.path import examine_hosts
 from meshd.diagnose.requests import PingRequest
-from meshd.diagnose.targets import Context, end_of, endpoints_named, host_end, only, pair
+from meshd.diagnose.targets import end_of, endpoints_named, host_end, only, pair
 from meshd.errors import BadRequest, Conflict
 from meshd.model import EndpointId, HostId, NetworkId
 from meshd.monitor.prober import Prober

@@ -6,12 +6,12 @@ import msgspec
 
 from meshd.bridges import keeper
 from meshd.diagnose import doctor, ends, ping, trace
+from meshd.diagnose.context import Context, Doctor
 from meshd.diagnose.facts import Verdict
 from meshd.diagnose.requests import Ends, PingRequest, TraceRequest
-from meshd.diagnose.targets import Context
 from meshd.errors import BadRequest
 from meshd.hosts import paths
-from meshd.http.route import SWITCH, Call, Query, Route, hosts_named
+from meshd.http.route import ALL_HOSTS, Call, Query, Route, hosts_named
 from meshd.kernel.namespace import Namespace
 from meshd.plan.objects import Finding
 from meshd.runtime import hooks
@@ -19,7 +19,6 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tables import Tables
 
-ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 HOST = Query("host", "Check the host with this name or id.")
 TRACE_ENDS = (
     Query("from", "An endpoint's name, id or address, or an outside client's address.", required=True),
@@ -50,7 +49,7 @@ async def _get_diff(tables: Tables, reconciler: Reconciler, kernel: Namespace, c
     return await diff(tables, reconciler, kernel)
 
 
-async def _run_doctor(cluster: Cluster, examiner: doctor.Doctor, call: Call) -> list[hooks.Finding]:
+async def _run_doctor(cluster: Cluster, examiner: Doctor, call: Call) -> list[hooks.Finding]:
     """Run the health checks of this host, or of others."""
     host = call.request.query.get("host")
     if host is None and not call.switch("all"):

@@ -1,7 +1,7 @@
 """Resolves the two arguments of a trace, once, into the ``Trace`` that all later stages work on."""
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 from operator import attrgetter
 from typing import NamedTuple
@@ -10,45 +10,29 @@ import trio
 from msgspec.structs import replace
 
 from meshd import shell
+from meshd.diagnose.context import Context
 from meshd.diagnose.facts import End, Seen, Survey
 from meshd.diagnose.faults import Cause, Fault
 from meshd.diagnose.path import AWAY
 from meshd.diagnose.requests import TraceRequest
-from meshd.dns.server import Resolver
 from meshd.dns.zone import contains
 from meshd.errors import Conflict, NotFound
 from meshd.model import UNKNOWN_NETNS, EndpointId, HostId, Network, NetworkId, Service, text_first, text_ip
-from meshd.monitor.prober import Prober
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
-from meshd.plan.served import Served
-from meshd.policy.kubeservices import Call
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
 from meshd.runtime.tables import Tables
 from meshd.services import hostports, lancheck, lanholders, spec
-from meshd.services.table import Backend, ServiceTable
+from meshd.services.table import Backend
 from meshd.state import compose
 from meshd.state.labels import Labels
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.state.networks import vips
-from meshd.state.rulings import Judge, Ruling
 from meshd.swim.members import State
 
 SEARCHED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop; this takes 2 ms
 NAMED_MAX = 4
-
-
-class Context(NamedTuple):
-    """The parts of the daemon that a trace or ping reads."""
-
-    cluster: Cluster
-    services: ServiceTable
-    served: Served
-    resolver: Resolver
-    prober: Prober
-    judges: Sequence[Judge]  # one for each feature that enforces a network policy
-    judge_call: Callable[[Call, str], Awaitable[Ruling]]  # by all policies, for a Kubernetes Service
 
 
 class Trace(NamedTuple):

@@ -27,11 +27,12 @@ from meshd.diagnose import (
     services,
     targets,
 )
+from meshd.diagnose.context import Context
 from meshd.diagnose.facts import Path, Verdict
 from meshd.diagnose.faults import Finding, Passed, Summary, best
 from meshd.diagnose.path import examine, outcome
 from meshd.diagnose.requests import TraceRequest
-from meshd.diagnose.targets import Context, Trace
+from meshd.diagnose.targets import Trace
 from meshd.errors import BadRequest, NotFound
 from meshd.policy.kubeservices import Call
 

@@ -25,8 +25,8 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
 from meshd.dns.server import Resolver
 from meshd.docker import containerlabels, engine, helperlink
-from meshd.docker.binding import OWNER
-from meshd.docker.describe import Describer, may_be_dockers
+from meshd.docker.binding import OWNER, may_be_dockers
+from meshd.docker.describe import Describer
 from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperLink

@@ -8,12 +8,12 @@ import structlog
 
 from meshd.alarms import AlarmKind
 from meshd.docker import containerlabels
-from meshd.docker.binding import OWNER
+from meshd.docker.binding import may_be_dockers
 from meshd.docker.containerlabels import Problem, quoted
 from meshd.docker.engine import ALIASES_MAX, ContainerFacts
 from meshd.endpoints import amend
 from meshd.errors import BadRequest, MeshdError
-from meshd.model import Attachment, Endpoint, EndpointId, text_first, text_mac
+from meshd.model import Endpoint, EndpointId, text_first, text_mac
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.services import labelspec, volumes
@@ -31,11 +31,6 @@ UNVERIFIED = Problem(
     ("pull or build the image if it was removed, and recreate the container",),
 )
 INHERITED = ("remove the label from the image, and set it on the container if you want it",)
-
-
-def may_be_dockers(attachment: Attachment) -> bool:
-    """Return whether an endpoint is Docker's, or was rebuilt after state loss and has no known runtime."""
-    return attachment.owner.startswith(f"{OWNER}/") or is_recovered(attachment)
 
 
 class Describer:

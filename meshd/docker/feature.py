@@ -1,18 +1,20 @@
 """Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import trio
 
 from meshd.dns.server import Resolver
 from meshd.docker import advice
-from meshd.docker.containernames import ContainerNames
-from meshd.docker.context import DockerContext
-from meshd.docker.describe import may_be_dockers
+from meshd.docker.binding import may_be_dockers
 from meshd.docker.networksync import NetworkSync
-from meshd.docker.routes import ROUTES
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature
+from meshd.http.route import Route
 from meshd.model import Attachment, EndpointId, Kind
+from meshd.ondemand import Deferred, on_demand
 from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
@@ -20,11 +22,21 @@ from meshd.runtime.hooks import Hooks, Job
 from meshd.services.table import ServiceTable
 from meshd.state.store import Change
 
+if TYPE_CHECKING:
+    from meshd.docker.context import DockerContext
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.docker.routes import ROUTES
+
+    return ROUTES
+
 
 class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
-    routes = ROUTES
+    routes = (Deferred(("/v1/docker",), _routes),)
 
     def __init__(
         self,
@@ -38,44 +50,81 @@ class DockerFeature(Feature):
     ) -> None:
         self.cluster = cluster
         self.resolver = resolver
-        self.container_names = names = ContainerNames(
-            cluster, endpoint_ctx, resolver, propagation, service_table, policies
-        )
         self.network_sync = NetworkSync(cluster)
-        self.ctx = DockerContext(
-            cluster, endpoint_ctx, cluster_lock, resolver, names, names.proxies, names.requesters
-        )
+        self.ctx: DockerContext | None = None  # None until Docker uses meshd on this host
+        self._endpoint_ctx = endpoint_ctx
+        self._cluster_lock = cluster_lock
+        self._propagation = propagation
+        self._service_table = service_table
+        self._policies = policies
+        self._in_use = trio.Event()
+
+    @on_demand
+    async def load(self) -> "DockerContext":
+        """Return the drivers' context. The first call creates it."""
+        from meshd.docker.containernames import ContainerNames
+        from meshd.docker.context import DockerContext
+
+        if self.ctx is None:
+            cluster, endpoint_ctx, resolver = self.cluster, self._endpoint_ctx, self.resolver
+            names = ContainerNames(
+                cluster, endpoint_ctx, resolver, self._propagation, self._service_table, self._policies
+            )
+            # dockerd's first requests arrive before the task that starts the helper. They must wait for it.
+            names.proxies.expected = True
+            self.ctx = DockerContext(
+                cluster, endpoint_ctx, self._cluster_lock, resolver, names, names.proxies, names.requesters
+            )
+            self._in_use.set()
+        return self.ctx
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about paused containers."""
-        cluster, names, sync = self.cluster, self.container_names, self.network_sync
-
-        def attachment_changed(change: Change) -> None:
-            if isinstance(change.body, Attachment) and may_be_dockers(change.body):
-                names.wanted.set()
-            names.proxies.changed()
-
-        async def unpause(endpoint: EndpointId) -> str:
-            container = names.describer.paused.get(endpoint)
-            return advice.unpause(cluster.settings.docker, container) if container else ""
-
-        async def health_log(endpoint: EndpointId) -> str:
-            container = names.describer.unhealthy.get(endpoint)
-            return advice.health_log(cluster.settings.docker, container) if container else ""
-
+        sync = self.network_sync
         on_record: dict[int, Callable[[Change], None]] = {
-            Kind.ATTACHMENT: attachment_changed,
+            Kind.ATTACHMENT: self._attachment_changed,
             Kind.NETWORK: sync.network_changed,
             Kind.LOCAL_NETWORK: sync.network_changed,
             Kind.DOCKER_NETWORK: sync.docker_changed,
         }
-        jobs = [Job(sync.start_if_due), Job(names.describer.review), Job(names.review)]
         yield Hooks(
+            index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._note_use),
             on_record=on_record,
-            tasks=[names.run],
-            jobs=jobs,
+            tasks=[self._follow_containers],
+            jobs=[Job(sync.start_if_due), Job(self._review)],
             queries=[
-                advice.UNPAUSE_QUERY.answered_by(unpause),
-                advice.HEALTH_LOG_QUERY.answered_by(health_log),
+                advice.UNPAUSE_QUERY.answered_by(self._unpause),
+                advice.HEALTH_LOG_QUERY.answered_by(self._health_log),
             ],
         )
+
+    def _note_use(self, change: Change) -> None:
+        if change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):
+            self._in_use.set()
+
+    async def _follow_containers(self) -> None:
+        await self._in_use.wait()
+        await (await self.load()).container_names.run()
+
+    def _attachment_changed(self, change: Change) -> None:
+        if self.ctx is not None:
+            if _is_dockers_attachment(change):
+                self.ctx.container_names.wanted.set()
+            self.ctx.dns_proxies.changed()
+
+    def _review(self) -> None:
+        if self.ctx is not None:
+            self.ctx.container_names.describer.review()
+            self.ctx.container_names.review()
+
+    async def _unpause(self, endpoint: EndpointId) -> str:
+        container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None
+        return advice.unpause(self.cluster.settings.docker, container) if container else ""
+
+    async def _health_log(self, endpoint: EndpointId) -> str:
+        container = self.ctx.container_names.describer.unhealthy.get(endpoint) if self.ctx else None
+        return advice.health_log(self.cluster.settings.docker, container) if container else ""
+
+
+def _is_dockers_attachment(change: Change) -> bool:
+    return isinstance(change.body, Attachment) and may_be_dockers(change.body)

@@ -15,6 +15,7 @@ from meshd import shell
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
 from meshd.docker.context import DockerContext
+from meshd.docker.responses import refusal, refuse, response
 from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.http.body import decode
@@ -118,7 +119,7 @@ class CnmApi:
         started = trio.current_time()
         method = METHODS.get(request.path)
         if method is None:
-            return _refusal(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
+            return refusal(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
 
         def record(result: str, error: str = "") -> None:
             verb = method.verb or request.path[1:]
@@ -136,7 +137,7 @@ class CnmApi:
             return refuse(error)
         if method.verb and answer is not cnm.UNCHANGED:
             record("ok")
-        return _answer({} if answer is None else answer)
+        return response({} if answer is None else answer)
 
 
 def _audit_object(body: bytes) -> str:
@@ -145,18 +146,3 @@ def _audit_object(body: bytes) -> str:
     except MeshdError:
         return ""
     return " ".join(word[:64] for word in map(said.get, AUDITED) if isinstance(word, str) and word)
-
-
-def refuse(error: MeshdError) -> Response:
-    """Build the response that shows an error and its hint to Docker's user."""
-    sentence = f"{error.what}; {error.hint}" if error.hint else error.what
-    return _refusal(" ".join(sentence.split()))
-
-
-def _refusal(sentence: str, status: int = 200) -> Response:
-    # Docker reads Err from network drivers, and Error from IPAM drivers.
-    return _answer({"Err": sentence, "Error": sentence}, status)
-
-
-def _answer(value: object, status: int = 200) -> Response:
-    return Response(status, msgspec.json.encode(value) + b"\n", cnm.PLUGIN_JSON)

@@ -8,8 +8,6 @@ from typing import Annotated, Any
 
 import msgspec
 
-PLUGIN_JSON = "application/vnd.docker.plugins.v1.2+json"
-
 DockerId = Annotated[
     str, msgspec.Meta(min_length=1, max_length=128, pattern=r"^[A-Za-z0-9_.-]+\Z", description="a Docker id")
 ]

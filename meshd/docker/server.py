@@ -4,17 +4,23 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import structlog
 import trio
 
-from meshd.docker import plugin
-from meshd.docker.context import DockerContext
+from meshd.docker.feature import DockerFeature
+from meshd.docker.responses import refuse
 from meshd.errors import MeshdError
 from meshd.http.credentials import Access
+from meshd.http.exchange import Request, Response
 from meshd.http.listen import Listeners, open_listeners
 from meshd.http.server import ApiServer, Server
+from meshd.ondemand import on_demand
 from meshd.runtime.watchdog import Heartbeat
+
+if TYPE_CHECKING:
+    from meshd.docker.plugin import CnmApi
 
 log = structlog.get_logger("meshd.api")
 
@@ -34,16 +40,18 @@ class DockerServer:
 
     def __init__(
         self,
-        ctx: DockerContext,
+        docker: DockerFeature,
         path: str,
         passed: Sequence[socket.socket],
         troubled: Callable[[str], None],
         loop: Heartbeat | None = None,
     ) -> None:
-        access = Access(os.geteuid(), None)
+        self._docker = docker
+        self._api: CnmApi | None = None
+        self._access = Access(os.geteuid(), None)
         self._loop = loop or Heartbeat()
         self._server = Server(
-            plugin.CnmApi(ctx, access).handle, access.may_change, refuse=plugin.refuse,
+            self._handle, self._access.may_change, refuse=refuse,
             body_max_bytes=BODY_MAX_BYTES, connections=CONNECTIONS, loop=self._loop,
         )  # fmt: skip
         self._path = path
@@ -70,6 +78,14 @@ class DockerServer:
         log.info("serving the Docker plugin socket", path=self._path)
         self._serving = ApiServer(standing, self._server)
         await self._serving.serve(task_status)
+
+    @on_demand
+    async def _handle(self, request: Request) -> Response:
+        from meshd.docker.plugin import CnmApi
+
+        ctx = await self._docker.load()
+        self._api = self._api or CnmApi(ctx, self._access)
+        return await self._api.handle(request)
 
     def _listen(self) -> Listeners | None:
         """Start listening, and return the listeners.

@@ -1,6 +1,6 @@
 """Membership: this host's address, keys and admission, and the departure of other hosts."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from meshd import node
@@ -31,10 +31,11 @@ from meshd.hosts.reachability import PathWatch
 from meshd.hosts.relayfirewall import RelayFirewall
 from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.ringkeys import RingFile
-from meshd.hosts.routes import ROUTES
 from meshd.hosts.seeds import Seeds
+from meshd.http.route import Route
 from meshd.model import Forgotten, Kind
 from meshd.monitor.prober import Prober
+from meshd.ondemand import Deferred, on_demand
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job, Update
@@ -43,11 +44,23 @@ from meshd.runtime.tables import Tables
 from meshd.state.store import Change
 from meshd.swim import events as swim
 
+RESOURCES = (
+    "/v1/settings", "/v1/reload", "/v1/drain", "/v1/undrain", "/v1/leave", "/v1/members", "/v1/forget",
+    "/v1/expel", "/v1/operator", "/v1/keys", "/v1/token", "/v1/invitations", "/v1/tokens",
+)  # fmt: skip
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.hosts.routes import ROUTES
+
+    return ROUTES
+
 
 class HostsFeature(Feature):
     """Manages this host's membership of the cluster."""
 
-    routes = ROUTES
+    routes = (Deferred(RESOURCES, _routes),)
 
     def __init__(
         self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served

@@ -17,6 +17,7 @@ from meshd import messages
 from meshd.errors import MeshdError, Unavailable
 from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import HostId
+from meshd.ondemand import Deferred
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.peers import Peers
 from meshd.runtime.query import Answer, Query, Request
@@ -47,7 +48,9 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
         return [
             Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
         ]
-    query, function = peers.handlers[name]
+    if isinstance(handler := peers.handlers[name], Deferred):
+        (handler,) = (each for each in await handler.load() if each.query.name == name)
+    query, function = handler
     try:
         request = msgspec.json.decode(body, type=query.request)
     except ValueError as error:  # includes msgspec's decoding errors

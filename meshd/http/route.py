@@ -88,6 +88,7 @@ class Query(NamedTuple):
 
 
 SWITCH = ("0", "1")
+ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 
 
 class Route(NamedTuple):
@@ -116,7 +117,7 @@ class Route(NamedTuple):
 
     def dependencies(self, feature: object) -> list[object]:
         """Return the attributes of ``feature`` that the handler's parameters before ``call`` name."""
-        parameters = self.handler.__code__.co_varnames
+        parameters = inspect.unwrap(self.handler).__code__.co_varnames
         return [getattr(feature, name) for name in parameters[: parameters.index("call")]]
 
     async def answer(self, feature: object, call: Call) -> Response:

@@ -1,22 +1,30 @@
 """Connects Kubernetes NetworkPolicy to the daemon."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from meshd.feature import Feature
+from meshd.http.route import Route
 from meshd.kubernetes import health
 from meshd.kubernetes.enforcer import PodEnforcer
-from meshd.kubernetes.routes import ROUTES
 from meshd.kubernetes.verdicts import QUERY, Verdicts
 from meshd.model import Kind
+from meshd.ondemand import Deferred, on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.kubernetes.routes import ROUTES
+
+    return ROUTES
 
 
 class KubernetesFeature(Feature):
     """Enforces NetworkPolicy objects for this node's pods."""
 
-    routes = ROUTES
+    routes = (Deferred(("/v1/kubernetes",), _routes),)
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

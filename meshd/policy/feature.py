@@ -3,27 +3,18 @@
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from meshd.clients.context import ClientContext
 from meshd.dns.records import StaticNames
 from meshd.dns.server import Resolver
 from meshd.endpoints.adoption import Adoption
 from meshd.feature import Feature, Metric
+from meshd.http.route import Route
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
+from meshd.ondemand import Deferred, on_demand
 from meshd.plan import names
-from meshd.policy import (
-    barrier,
-    denied,
-    domains,
-    enforceable,
-    kubeservices,
-    newrules,
-    propagation,
-    records,
-    requests,
-)
-from meshd.policy.apply import routes as apply
+from meshd.policy import barrier, domains, enforceable, newrules, propagation, records, requests
 from meshd.policy.apply.context import ApplyContext
 from meshd.policy.connections import Connections
 from meshd.policy.context import PolicyContext
@@ -36,8 +27,6 @@ from meshd.policy.ledger import Ledger
 from meshd.policy.others import OtherPolicy
 from meshd.policy.recorder import Recorder
 from meshd.policy.records import Policies
-from meshd.policy.routes import ROUTES
-from meshd.policy.scenes import judge_call, judge_flow
 from meshd.policy.served import owner_labels, served
 from meshd.policy.tracker import Tracker
 from meshd.policy.twins import Merger
@@ -45,6 +34,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.events import EventBus
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.query import Handler
 from meshd.runtime.tables import Tables
 from meshd.services.context import ServiceContext
 from meshd.services.declarations import Declarations
@@ -53,11 +43,28 @@ from meshd.state.internet import host_addresses
 from meshd.state.rulings import Flow, Ruling
 from meshd.state.store import Change
 
+if TYPE_CHECKING:
+    from meshd.policy.kubeservices import Call
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.policy.routes import ROUTES
+
+    return ROUTES
+
+
+@on_demand
+async def _apply_routes() -> Sequence[Route]:
+    from meshd.policy.apply.routes import ROUTES
+
+    return ROUTES
+
 
 class PolicyFeature(Feature):
     """Stores isolations and rules, and enforces them for this host's endpoints."""
 
-    routes = (*ROUTES, *apply.ROUTES)
+    routes = (Deferred(("/v1/policy",), _routes), Deferred(("/v1/apply", "/v1/export"), _apply_routes))
 
     def __init__(
         self,
@@ -99,12 +106,18 @@ class PolicyFeature(Feature):
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
 
+    @on_demand
     async def judge(self, flow: Flow) -> Ruling | None:
         """Give `meshctl trace` the policy's verdict on a flow."""
+        from meshd.policy.scenes import judge_flow
+
         return await judge_flow(self.policy_ctx, flow)
 
-    async def judge_call(self, call: kubeservices.Call, source: str) -> Ruling:
+    @on_demand
+    async def judge_call(self, call: "Call", source: str) -> Ruling:
         """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
+        from meshd.policy.scenes import judge_call
+
         found, remedy = await judge_call(self.policy_ctx, self.other, call, source)
         return Ruling(found.allowed, found.reason, remedy)
 
@@ -191,14 +204,23 @@ class PolicyFeature(Feature):
                 Job(recorder.read),
             ],
             queries=[
-                kubeservices.QUERY.answered_by(lambda asked: kubeservices.answer(cluster.kernel, asked)),
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-                denied.QUERY.answered_by(
-                    partial(denied.answer, cluster, cluster.clock, self.policies, self.recorder)
-                ),
+                Deferred(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
             ],
         )
+
+    @on_demand
+    async def _diagnosis_handlers(self) -> list[Handler]:
+        from meshd.policy import denied, kubeservices
+
+        cluster = self.cluster
+        return [
+            kubeservices.QUERY.answered_by(partial(kubeservices.answer, cluster.kernel)),
+            denied.QUERY.answered_by(
+                partial(denied.answer, cluster, cluster.clock, self.policies, self.recorder)
+            ),
+        ]
 
     def _enforcement_hooks(self) -> Hooks:
         """Feed record changes to the policy's nftables table."""

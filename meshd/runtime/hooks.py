@@ -9,6 +9,7 @@ import msgspec
 
 from meshd.model import Address, HostId, NetworkId
 from meshd.node import Received
+from meshd.ondemand import Deferred
 from meshd.plan.routing import RouteSet
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.view import View
@@ -98,7 +99,7 @@ class Hooks:
     """Functions that run before a host that knows no member syncs with a peer. False prevents the sync."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
-    queries: Sequence[Handler] = ()
+    queries: Sequence[Handler | Deferred[Handler]] = ()
     """The queries that the feature answers for other hosts, each from ``Query.answered_by`` (query.py)."""
 
 
@@ -120,7 +121,7 @@ class Registry:
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
-        self.queries: dict[str, Handler] = {}
+        self.queries: dict[str, Handler | Deferred[Handler]] = {}
 
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
@@ -138,7 +139,10 @@ class Registry:
         self.blocks_deletions += hooks.blocks_deletions
         self.allows_first_sync += hooks.allows_first_sync
         self.checks += hooks.checks
-        self.queries |= {handler.query.name: handler for handler in hooks.queries}
+        for each in hooks.queries:
+            self.queries |= dict.fromkeys(
+                each.names if isinstance(each, Deferred) else [each.query.name], each
+            )
 
     async def hand_over(self, *, leaving: bool) -> list[str]:
         """Let the features move this host's duties to other hosts. Return their warnings."""

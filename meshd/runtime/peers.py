@@ -7,6 +7,7 @@ import trio
 
 from meshd.messages import Message
 from meshd.model import Address, HostId
+from meshd.ondemand import Deferred
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.query import Handler
 from meshd.runtime.streams import Streams
@@ -20,7 +21,7 @@ class Peers:
     tables: Tables  # names the hosts in errors
     gossip: Gossip
     streams: Streams
-    handlers: Mapping[str, Handler]  # the queries that this host answers, by name
+    handlers: Mapping[str, Handler | Deferred[Handler]]  # the queries that this host answers, by name
     query_streams: trio.CapacityLimiter  # limits the streams that queries use at one time
 
     def address_of(self, host: HostId) -> Address | None:

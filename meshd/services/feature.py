@@ -10,8 +10,10 @@ from meshd.addresses.context import AddressContext
 from meshd.dns.server import Resolver
 from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature, Metric
+from meshd.http.route import Route
 from meshd.model import Endpoint, Kind, Service
 from meshd.monitor.prober import Prober
+from meshd.ondemand import Deferred, on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.hooks import Hooks, Job
@@ -30,7 +32,6 @@ from meshd.services.liveness import Liveness
 from meshd.services.monitor import Monitor
 from meshd.services.ports.watch import PortWatch
 from meshd.services.projects import Projects
-from meshd.services.routes import ROUTES
 from meshd.services.table import ServiceTable
 from meshd.services.volumes import Volumes
 from meshd.state.store import Change
@@ -40,10 +41,17 @@ RECHECK_S = 10.0
 DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
 
 
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.services.routes import ROUTES
+
+    return ROUTES
+
+
 class ServicesFeature(Feature):
     """Balances connections to a service over its ready backends."""
 
-    routes = (*ROUTES, *backend_routes.ROUTES)
+    routes = (Deferred(("/v1/services",), _routes), *backend_routes.ROUTES)
 
     def __init__(
         self,

@@ -63,7 +63,6 @@ def load_meshctl():
 
 
 def load_meshd():
-    sys.modules["rich"] = None  # hidden from the daemon, see meshctl/lab/daemon.py
     with importlib.import_module("meshd.imports").sparingly():
         importlib.import_module("meshd.daemon")
     for module in DAEMON_IMPORTS_LATE:

@@ -14,7 +14,7 @@ from msgspec import inspect
 
 from meshctl.setup import install
 from meshd import config
-from meshd.api import metrics, routes
+from meshd.api import metrics
 from meshd.api.feature import ApiFeature
 from meshd.cni import config as cniconfig
 from meshd.cni import result as cniresult
@@ -25,6 +25,7 @@ from meshd.features import FEATURES
 from meshd.http import errors
 from meshd.state.networks import docker, request
 from tests.offered import lists
+from tests.support import preload
 
 ROOT = Path(__file__).parents[2]
 
@@ -34,7 +35,7 @@ ROOT = Path(__file__).parents[2]
 
 def http() -> Iterator[str]:
     """Tell of the API's routes, who may use them, what they take and answer; of errors, their code and status."""
-    for route in routes.ROUTES:
+    for route in preload.ROUTES:
         at = f"{route.method} {route.path.replace(f'{{{route.variable}}}', '{}')}"
         yield f"{at}: for root" if route.needs_root else f"{at}: for group meshd"
         yield from (f"{at}?{parameter.name}=" for parameter in route.query)
@@ -108,7 +109,6 @@ def settings() -> Iterator[str]:
 
 def metrics_page() -> Iterator[str]:
     """Tell of the metrics' names, types and labels. The figures of no daemon are behind them."""
-    metrics.load()
     features = [MagicMock(metrics=each.metrics) for each in (ApiFeature, *FEATURES)]
     features[0].cluster.node.counters = Counter({f"{metrics.REFUSED}reason": 1})
     page = metrics.MetricsPage(features).render().decode()

@@ -3,9 +3,9 @@
 import json
 
 from meshd.api import openapi
-from meshd.api.routes import ROUTES
 from meshd.http import errors
 from tests.reference.markdown import code, document, table
+from tests.support.preload import ROUTES
 
 INTRODUCTION = """
 Each daemon serves an HTTP API on the Unix socket `/run/meshd/api.sock`. `meshctl` uses nothing else to talk to it, and

@@ -14,6 +14,7 @@ from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster, Drivers
 from meshd.runtime.events import EventBus
 from meshd.wire.keys import Keyring, RingKey
+from tests.support.preload import finish
 from tests.support.transport import Unplugged
 
 BOOT = "11111111-2222-3333-4444-555555555555"
@@ -46,7 +47,9 @@ def build_cluster(
         boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
-    return with_features(startup.assemble(cluster, Seeds([]), key))
+    daemon = startup.assemble(cluster, Seeds([]), key)
+    finish(daemon.features.docker.load()).dns_proxies.expected = False  # these hosts have no helper unit
+    return with_features(daemon)
 
 
 def with_features(daemon):

@@ -17,7 +17,7 @@ from meshd import daemon, startup
 from meshd.addresses.confirmations import Confirmations
 from meshd.api.server import ApiServer
 from meshd.bridges.keeper import PortKeeper
-from meshd.cni.server import Cni
+from meshd.cni.server import DeferredCni
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
 from meshd.errors import KernelError, StateError, Unavailable
@@ -28,7 +28,7 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import PassedSockets
 from meshd.lanaddress.keeper import Keeper
-from meshd.model import Kind
+from meshd.model import Attachment, Item, Kind, Version
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
 from meshd.runtime.diskwriter import DiskWriter
@@ -36,6 +36,7 @@ from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.startup import Daemon
+from meshd.state.store import Change
 from meshd.storage import identity
 from tests.support.cluster import with_features
 from tests.support.server import THERE, member, passes, server
@@ -131,7 +132,7 @@ class Process:
         steps.skip("keep Docker's addresses", daemon.binding, "keep_all_aux")
         steps.watch("serve", ApiServer, "serve")
         steps.watch("adopt", Reconciler, "start")
-        steps.skip("catch up", Cni, "catch_up")
+        steps.skip("catch up", DeferredCni, "catch_up")
         steps.watch("stop serving", ApiServer, "stop")
         steps.skip("stop ports", daemon.ports, "stop")
         steps.watch("flush", DiskWriter, "flush")
@@ -192,7 +193,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting the kernel's state", "adopt",
             "catch up", "READY=1",
         ]  # fmt: skip
-        assert TASKS.keys() - process.start == {"metrics"}
+        assert TASKS.keys() - process.start == {"metrics", "container names"}
         assert LATE_TASKS.keys() <= {*process.start[process.start.index("adopt") :]}
         assert (cluster.ready, cluster.forwarding, sockets(server)) == (
             True,
@@ -358,13 +359,24 @@ async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
         assert cluster.ready
 
 
+@pytest.mark.parametrize(("owner", "followed"), [("docker/n/e", True), ("cni/n/c/eth0", False)])
+async def test_dockers_containers_are_followed_once_there_is_one(process, mock_clock, owner, followed):
+    async with process.running() as cluster:
+        attachment = Attachment(cluster.boot_id, 1, "/ns", "eth0", host_if="h", peer_if="p", owner=owner)
+        item = Item(Kind.ATTACHMENT, bytes(16), Version(1, 0, cluster.me), attachment)
+        cluster.hooks.index(Change(item.key, item, None))  # as for a stored record
+        await trio.testing.wait_all_tasks_blocked()
+        assert ("container names" in process.steps) == followed
+
+
 async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(process, server, mock_clock):
     server.configure(plugin=server.folder / "docker.sock")
     async with process.running() as cluster, trio.open_nursery() as requests:
-        requests.start_soon(cluster.features.docker.container_names.requesters.joining, "network", "endpoint")
+        docker = await cluster.features.docker.load()
+        requests.start_soon(docker.requesters.joining, "network", "endpoint")
         await trio.testing.wait_all_tasks_blocked()
         assert requests.child_tasks
-        cluster.features.docker.container_names.proxies.note_helper_unreachable()
+        docker.dns_proxies.note_helper_unreachable()
 
 
 async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_can(

@@ -7,12 +7,11 @@ import pytest
 
 PROGRAM = """
 import sys
-sys.modules["rich"] = None  # only the development tools install it
 import meshd.__main__
 from meshd import imports
 with imports.sparingly():
     import meshd.daemon
-print(*{*imports.DEFERRED, "_hashlib"} & {*sys.modules})
+print(*{*imports.DEFERRED, "_hashlib", "rich"} & {*sys.modules})
 
 import hashlib, trio
 from meshd.services import probe

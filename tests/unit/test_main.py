@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from meshd import __version__, daemon
+from meshd import __version__, codecopy, daemon
 from meshd.__main__ import main
 from meshd.docker import namesender
 from meshd.errors import ConfigError, Expelled, StateError
@@ -24,6 +24,7 @@ def started(monkeypatch):
         daemon, "main", lambda said, path: found.append((said.docker.socket, str(path), gc.isenabled()))
     )
     monkeypatch.setattr(namesender, "main", found.append)
+    monkeypatch.setattr(codecopy, "install", lambda: None)
     yield found
     gc.enable()  # as the daemon would have done
 

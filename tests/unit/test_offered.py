@@ -5,8 +5,8 @@ import msgspec
 import pytest
 
 from meshctl.commands.cluster import members
-from meshd.api import routes
 from tests.offered import commands, daemon, lists
+from tests.support import preload
 
 
 class Silent(msgspec.Struct):
@@ -30,7 +30,7 @@ def test_a_flag_that_takes_more_than_before_breaks_nothing(monkeypatch):
 
 
 def test_a_route_that_is_gone_is_named(monkeypatch):
-    monkeypatch.setattr(routes, "ROUTES", [each for each in routes.ROUTES if each.path != "/v1/version"])
+    monkeypatch.setattr(preload, "ROUTES", [each for each in preload.ROUTES if each.path != "/v1/version"])
     assert lists.gone("http", daemon.http()) == [
         "GET /v1/version answers version: string",
         "GET /v1/version: for group meshd",
@@ -41,9 +41,9 @@ def test_a_key_of_an_answer_that_is_gone_is_named(monkeypatch):
     async def silent(call) -> Silent: ...
 
     changed = [
-        each._replace(handler=silent) if each.path == "/v1/version" else each for each in routes.ROUTES
+        each._replace(handler=silent) if each.path == "/v1/version" else each for each in preload.ROUTES
     ]
-    monkeypatch.setattr(routes, "ROUTES", changed)
+    monkeypatch.setattr(preload, "ROUTES", changed)
     assert lists.gone("http", daemon.http()) == ["GET /v1/version answers version: string"]
 
 

@@ -17,7 +17,7 @@ from meshctl.lab.files import LAB_UID, inside
 from meshctl.setup import private_paths
 
 NOT_ON_HOSTS = "rich"
-"""A package that is hidden from the daemon, because real hosts lack it and structlog would import it."""
+"""A package that is hidden from the daemon, because real hosts lack it and older versions import it."""
 
 SCRIPT = f"""
 while [ "$1" != -- ]; do

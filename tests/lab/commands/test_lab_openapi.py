@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshctl.lab.cluster import Lab
-from meshd.api.routes import ROUTES
 from tests.conftest import REAL, SOAK
+from tests.support.preload import ROUTES
 
 pytestmark = pytest.mark.long
 

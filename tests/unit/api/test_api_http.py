@@ -16,7 +16,7 @@ import trio
 
 from meshd import config
 from meshd.docker import plugin
-from meshd.docker.protocol import PLUGIN_JSON
+from meshd.docker.responses import PLUGIN_JSON
 from meshd.errors import Conflict
 from meshd.http import server as http_server
 from meshd.http.connection import WRITE_S

@@ -1,14 +1,12 @@
 """Routes of an operator's commands: what each passes on, answers and logs."""
 
 import json
-import threading
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
-from meshd.api import metrics, report
+from meshd.api import report
 from meshd.endpoints import routes as endpoint_routes
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
@@ -247,15 +245,6 @@ async def test_a_look_that_fails_is_no_line_of_the_audit_log():
     with pytest.raises(ZeroDivisionError):
         await site.ask("GET", "/v1/diff")
     assert site.log.lines == []
-
-
-@pytest.mark.parametrize("path", ["/metrics", "/v1/report"])
-async def test_the_metrics_client_is_not_imported_in_the_loops_thread(monkeypatch, path):
-    threads = {}
-    imports = SimpleNamespace(import_module=lambda name: threads.update({name: threading.get_ident()}))
-    monkeypatch.setattr(metrics, "importlib", imports)
-    assert (await Site().ask("GET", path))[0] == 200
-    assert threads["prometheus_client"] != threading.get_ident()
 
 
 async def test_every_bridge_is_listed_with_every_port():

@@ -7,7 +7,6 @@ import pytest
 
 from meshd import __version__, errors
 from meshd.api.dispatch import Api, find_route
-from meshd.api.routes import ROUTES
 from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
 from meshd.hosts import routes as host_routes
@@ -24,6 +23,7 @@ from meshd.plan.objects import Finding
 from tests.support.api_site import BLUE, GROUP, OWN, ROOT, WEB, Log, Site
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.preload import ROUTES
 
 PEERS = {
     "root": (Peer(0, 0, 1), True, True),
@@ -118,7 +118,7 @@ async def test_unknown_paths_and_methods(method, path, status, allow):
 
 
 def test_a_quoted_slash_in_a_name_reaches_no_other_route():
-    route, part = find_route("GET", "/v1/networks/a%2Fb")
+    route, part = find_route(ROUTES, "GET", "/v1/networks/a%2Fb")
     assert (route.path, part) == ("/v1/networks/{network}", "a/b")
 
 

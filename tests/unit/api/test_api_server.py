@@ -80,7 +80,7 @@ async def test_a_folder_of_dockers_that_is_roots_alone_is_told_of_and_ends_nothi
     """dockerd makes /run/docker so, where systemd has not been there before with the socket."""
     told = []
     plugin = DockerServer(
-        World().hosts[0].features.docker.ctx, str(tmp_path / "plugins" / "meshd.sock"), [], told.append
+        World().hosts[0].features.docker, str(tmp_path / "plugins" / "meshd.sock"), [], told.append
     )
     tmp_path.chmod(0o700)
     os.seteuid(65534)
@@ -106,7 +106,7 @@ async def test_dockers_socket_is_served_once_its_place_is_free_and_the_alarm_is_
 
     place.write_text("a file")
     (host,) = World().hosts
-    plugin = DockerServer(host.features.docker.ctx, str(place), [], troubled)
+    plugin = DockerServer(host.features.docker, str(place), [], troubled)
     async with trio.open_nursery() as nursery:
         await nursery.start(plugin.run)
         place.unlink()

@@ -55,7 +55,7 @@ async def hosts():
 async def pause(host, *, undo=False):
     """Report the container shop-1, whose endpoint got the name web from a driver option."""
     facts = ContainerFacts("e1") if undo else ContainerFacts("e1", health="paused", paused="shop-1")
-    await host.features.docker.container_names.describer.apply([facts])
+    await host.features.docker.ctx.container_names.describer.apply([facts])
 
 
 def web(host):
@@ -133,7 +133,7 @@ async def test_an_unhealthy_backend_leads_to_dockers_health_log(hosts, container
     one, two = hosts
     await manage.create(one.features.services.ctx, ServiceRequest(network="blue", name="web", ports=("80",)))
     facts = ContainerFacts("e1", health="unhealthy", unhealthy=container)
-    await two.features.docker.container_names.describer.apply([facts])
+    await two.features.docker.ctx.container_names.describer.apply([facts])
     request = TraceRequest("app", "web")
     found = await trace(one, request)
     assert found.remedy.startswith("on host2, repair web")

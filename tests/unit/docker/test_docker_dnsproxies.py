@@ -51,7 +51,7 @@ async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, 
     request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name="db")
     made = await attach(cluster, request, f"docker/{NET}/{'e' * 64}")
     await cluster.features.dns.resolver.directory.load()
-    proxies = cluster.features.docker.container_names.proxies
+    proxies = cluster.features.docker.ctx.container_names.proxies
     container = dnsproxies._Container("key", proxies)
     container.endpoints, container.forwarders = frozenset([made.id]), forwarders
     if networks_seen is not None:
@@ -69,7 +69,7 @@ async def run(cluster, name, labels, dockers_names):
     request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=name, labels=labels)
     made, proxies = (
         await attach(cluster, request, f"docker/{NET}/{name}"),
-        cluster.features.docker.container_names.proxies,
+        cluster.features.docker.ctx.container_names.proxies,
     )
     proxies._containers[name] = dnsproxies._Container(name, proxies)
     proxies._containers[name].endpoints = frozenset([made.id])
@@ -79,7 +79,7 @@ async def run(cluster, name, labels, dockers_names):
 
 async def address_for(cluster, caller, name):
     await cluster.features.dns.resolver.directory.load()
-    container = cluster.features.docker.container_names.proxies._containers[caller]
+    container = cluster.features.docker.ctx.container_names.proxies._containers[caller]
     reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
     return reply and ip_address(dns.message.from_wire(reply).answer[0][0].address).packed
 
@@ -118,7 +118,10 @@ async def test_the_standby_gets_the_clusters_names_and_the_current_answers(autoj
     await run(here, "beside", BACKEND, {NET: ["beside", "api"]})
     first = await run(there, "db", {}, {})
     await address_for(here, "cron", "db")
-    proxies, directory = here.features.docker.container_names.proxies, here.features.dns.resolver.directory
+    proxies, directory = (
+        here.features.docker.ctx.container_names.proxies,
+        here.features.dns.resolver.directory,
+    )
     async with aclosing(directory.snapshots(proxies._containers)) as snapshots:
         await anext(snapshots)
         await detach(there.features.endpoints.ctx, first, force=True)

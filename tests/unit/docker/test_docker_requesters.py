@@ -54,7 +54,7 @@ class Docker:
         owners = {f"docker/{network}/{endpoint}" for endpoint, network in self.running[name]}
         ids = [id_ for owner in owners for id_ in self.host.attachments.of_owner(owner)]
         facts = ContainerFacts("e", name, sandbox=(id_of(name), "/key"))
-        await self.host.features.docker.container_names.requesters.described([facts], ids)
+        await self.host.features.docker.ctx.container_names.requesters.described([facts], ids)
 
     async def start(self, name, **more):
         if name not in self.data.networks:
@@ -78,10 +78,10 @@ async def docker(tmp_path, *engine, **network):
     host.settings = msgspec.structs.replace(
         host.settings, host=msgspec.structs.replace(host.settings.host, state_dir=str(tmp_path))
     )
-    host.features.docker.container_names.proxies.link = found
+    host.features.docker.ctx.container_names.proxies.link = found
     async with trio.open_nursery() as nursery:
         background, host.tasks.background = host.tasks.background, nursery.start_soon
-        await host.features.docker.container_names.requesters.described([], [])
+        await host.features.docker.ctx.container_names.requesters.described([], [])
     host.tasks.background = background
     return found
 
@@ -200,7 +200,7 @@ async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(
     rebooted = Requesters(
         one.host,
         one.host.features.endpoints.ctx,
-        one.host.features.docker.container_names.proxies,
+        one.host.features.docker.ctx.container_names.proxies,
         lambda: None,
     )
     assert [text_ip(each.ips[0]) for each in (await rebooted.identify(network)).formers] == [ip]
@@ -208,7 +208,7 @@ async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(
     damaged = Requesters(
         one.host,
         one.host.features.endpoints.ctx,
-        one.host.features.docker.container_names.proxies,
+        one.host.features.docker.ctx.container_names.proxies,
         lambda: None,
     )
     assert not (await damaged.identify(network)).container.id
@@ -299,7 +299,7 @@ async def test_a_booting_docker_waits_for_a_slow_helper(tmp_path, autojump_clock
 
 async def test_a_booting_docker_proceeds_as_soon_as_the_helper_is_connected(tmp_path, nursery):
     one = await docker(tmp_path)
-    proxies = one.host.features.docker.container_names.proxies
+    proxies = one.host.features.docker.ctx.container_names.proxies
     proxies.link, proxies.expected, one.held = None, True, []
     one.run = lambda _: trio.Event().wait()  # the helper has no news while Docker boots
     nursery.start_soon(one.engine.well, "Plugin.Activate", {})

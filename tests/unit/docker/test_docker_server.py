@@ -25,7 +25,7 @@ async def call(path, method, body=b"", length=0):
 @pytest.mark.parametrize(("every_s", "within_s"), [(math.inf, 30), (2, 2)])
 async def test_the_socket_comes_once_docker_has_made_its_folder(tmp_path, autojump_clock, every_s, within_s):
     path, told, loop = tmp_path / "p" / "m.sock", [], Heartbeat(every_s)
-    server = DockerServer(World().hosts[0].features.docker.ctx, str(path), [], told.append, loop)
+    server = DockerServer(World().hosts[0].features.docker, str(path), [], told.append, loop)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)
         await trio.sleep(61)
@@ -41,7 +41,7 @@ async def test_the_socket_comes_once_docker_has_made_its_folder(tmp_path, autoju
 async def test_systemds_socket_needs_no_folder_and_takes_many_and_large_calls(tmp_path, autojump_clock):
     path = str(tmp_path / "unit.sock")
     server = DockerServer(
-        World().hosts[0].features.docker.ctx, str(tmp_path / "p" / "m.sock"), [listen(path, 0o600)], [].append
+        World().hosts[0].features.docker, str(tmp_path / "p" / "m.sock"), [listen(path, 0o600)], [].append
     )
     async with trio.open_nursery() as nursery, AsyncExitStack() as others:
         await nursery.start(server.run)

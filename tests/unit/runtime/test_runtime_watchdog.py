@@ -153,7 +153,7 @@ async def test_the_api_loop_goes_round_without_clients_and_ends_at_once(tmp_path
 async def test_dockers_loop_goes_round_while_there_is_no_docker(tmp_path, mock_clock, nursery):
     loop = Heartbeat(every_s=5.0)
     plugin = DockerServer(
-        World().hosts[0].features.docker.ctx, str(tmp_path / "none" / "meshd.sock"), [], print, loop
+        World().hosts[0].features.docker, str(tmp_path / "none" / "meshd.sock"), [], print, loop
     )
     await nursery.start(plugin.run)
     assert await rounds(loop, 3, mock_clock) == 3
