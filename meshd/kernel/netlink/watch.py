@@ -37,8 +37,8 @@ from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
 # While meshd is changing the kernel, wait this long before each read, so that the resulting events are read
-# in batches.
-EVENT_GATHER_S = 0.005
+# in batches. The wait outlasts an attach, whose ten link events take 2 ms to parse.
+EVENT_GATHER_S = 0.02
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
 What = Literal["link", "carrier", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
