@@ -21,10 +21,8 @@ from meshd import housekeeping, startup
 from meshd import log as logging
 from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
-from meshd.bridges import ports
 from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
-from meshd.docker import binding
 from meshd.docker.feature import DockerFeature
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, hostaccess, lan
@@ -35,7 +33,7 @@ from meshd.hosts.health import status_line, update_status_line
 from meshd.http import activation
 from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
-from meshd.model import HostFacts
+from meshd.model import HostFacts, Kind
 from meshd.networks.ensure import ensure_bridge
 from meshd.policy import ledger
 from meshd.runtime.cluster import Cluster
@@ -137,8 +135,10 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await lan.delete_unused_vlans(
             cluster, features.endpoints.adoption
         )  # delete devices left by interrupted attaches
-        await ports.recover(cluster)
-        binding.keep_all_aux(cluster)
+        if cluster.bridges:
+            await features.bridges.recover()
+        if any(cluster.store.live(Kind.DOCKER_NETWORK)):
+            await features.docker.reserve_aux_addresses()
         api = await server.open_api(daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"))
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:
@@ -177,7 +177,8 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _until_stopped(cluster, features.hosts)
         notify("STOPPING=1")
         await api.stop()
-        await ports.stop(cluster)  # after the API has stopped, so that no request can add another port
+        if cluster.bridges:  # after the API has stopped, so that no request can add another port
+            await features.bridges.stop()
         if plugin is not None:
             await plugin.stop()
         await cni_server.stop()

@@ -1,14 +1,20 @@
 """LAN bridges: their API routes, and the task that keeps their ports in place."""
 
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
-from meshd.bridges.keeper import PortKeeper
+import trio
+
 from meshd.feature import Feature
 from meshd.http.route import Route
+from meshd.model import Kind
 from meshd.ondemand import Deferred, on_demand
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
 from meshd.runtime.reports import DevicesChanged, KernelRepaired
+
+if TYPE_CHECKING:
+    from meshd.bridges.keeper import PortKeeper
 
 
 @on_demand
@@ -25,14 +31,45 @@ class BridgesFeature(Feature):
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
+        self._keeper: PortKeeper | None = None  # None until this host has a LAN bridge
+        self._in_use = trio.Event()
 
     def hooks(self) -> Iterator[Hooks]:
         """Keep each bridge's ports in place."""
-        keeper = PortKeeper(self.cluster)
         yield Hooks(
+            index={Kind.LOCAL_BRIDGE: lambda _: self._in_use.set()},
             on_event={
-                DevicesChanged: lambda _: keeper.changed(),
-                KernelRepaired: lambda _: keeper.changed(),  # a recreated bridge has no ports
+                DevicesChanged: self._devices_changed,
+                KernelRepaired: self._devices_changed,  # a recreated bridge has no ports
             },
-            tasks=[keeper.run],
+            tasks=[self._run],
         )
+
+    @on_demand
+    async def recover(self) -> None:
+        """At start-up, resume or roll back the move of a NIC that was not confirmed."""
+        from meshd.bridges import ports
+
+        await ports.recover(self.cluster)
+
+    @on_demand
+    async def stop(self) -> None:
+        """Before the daemon stops, roll back the move of a NIC that was not confirmed."""
+        from meshd.bridges import ports
+
+        await ports.stop(self.cluster)
+
+    async def _run(self) -> None:
+        await self._in_use.wait()
+        await self._keep_ports()
+
+    @on_demand
+    async def _keep_ports(self) -> None:
+        from meshd.bridges.keeper import PortKeeper
+
+        self._keeper = PortKeeper(self.cluster)
+        await self._keeper.run()
+
+    def _devices_changed(self, _: object) -> None:
+        if self._keeper is not None:
+            self._keeper.changed()

@@ -9,7 +9,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import trio
@@ -19,7 +19,6 @@ from meshd.alarms import AlarmKind
 from meshd.dns import outage, replyrules
 from meshd.dns.directory import Directory
 from meshd.dns.otherbridges import OtherBridges
-from meshd.dns.proxy import Proxy
 from meshd.dns.records import StaticNames
 from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
@@ -33,6 +32,9 @@ from meshd.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.sockets import bind
+
+if TYPE_CHECKING:
+    from meshd.dns.proxy import Proxy
 
 log = structlog.get_logger("meshd.dns")
 

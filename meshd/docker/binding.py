@@ -17,15 +17,15 @@ import msgspec
 import trio
 
 from meshd import shell
+from meshd.docker.ownership import OWNER
 from meshd.endpoints import reserved
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
-from meshd.model import Attachment, DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
+from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
 from meshd.networks import networks, twins
 from meshd.networks.ensure import creation_lock
 from meshd.networks.removal import remove_network
-from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.clusterlock import ClusterLock
 from meshd.runtime.tables import Tables
@@ -43,13 +43,6 @@ from meshd.state.networks.docker import (
 )
 from meshd.state.networks.lan import parent_of
 from meshd.state.networks.request import NetworkRequest
-
-OWNER = "docker"
-
-
-def may_be_dockers(attachment: Attachment) -> bool:
-    """Return whether an endpoint is Docker's, or was rebuilt after state loss and has no known runtime."""
-    return attachment.owner.startswith(f"{OWNER}/") or is_recovered(attachment)
 
 
 def owner(docker_network: str, docker_endpoint: str = "") -> str:

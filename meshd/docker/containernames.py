@@ -25,12 +25,12 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
 from meshd.dns.server import Resolver
 from meshd.docker import containerlabels, engine, helperlink
-from meshd.docker.binding import OWNER, may_be_dockers
 from meshd.docker.describe import Describer
 from meshd.docker.dnsproxies import DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperLink
 from meshd.docker.labelstore import LabelStore
+from meshd.docker.ownership import OWNER, may_be_dockers
 from meshd.docker.requesters import Requesters
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.propagation import Propagation

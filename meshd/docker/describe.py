@@ -8,9 +8,9 @@ import structlog
 
 from meshd.alarms import AlarmKind
 from meshd.docker import containerlabels
-from meshd.docker.binding import may_be_dockers
 from meshd.docker.containerlabels import Problem, quoted
 from meshd.docker.engine import ALIASES_MAX, ContainerFacts
+from meshd.docker.ownership import may_be_dockers
 from meshd.endpoints import amend
 from meshd.errors import BadRequest, MeshdError
 from meshd.model import Endpoint, EndpointId, text_first, text_mac

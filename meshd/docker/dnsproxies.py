@@ -24,6 +24,7 @@ from meshd.dns.standby import DRAIN_S
 from meshd.dns.zone import DOMAIN, Client, contains
 from meshd.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.docker.ownership import OWNER
 from meshd.docker.sandboxes import Sandbox, Sandboxes
 from meshd.docker.watchedlookups import WatchedLookups
 from meshd.kernel.firewall import ownedtable
@@ -127,7 +128,7 @@ class _Container:
         owners = [cluster.attachments[id_].owner for id_ in self.endpoints if id_ in cluster.attachments]
         others = [each for each in sandbox.names if not any(binding.owner(each) in one for one in owners)]
         # Endpoints that were rebuilt from the kernel do not say which of Docker's networks is theirs.
-        if sandbox.resolvers or len(others) > sum(not one.startswith(binding.OWNER) for one in owners):
+        if sandbox.resolvers or len(others) > sum(not one.startswith(OWNER) for one in owners):
             return False
         with trio.move_on_after(FORWARDERS_S):  # daemon.json may name a resolver on the internal network
             await self.read_forwarders(sandbox.container)

@@ -7,8 +7,8 @@ import trio
 
 from meshd.dns.server import Resolver
 from meshd.docker import advice
-from meshd.docker.binding import may_be_dockers
 from meshd.docker.networksync import NetworkSync
+from meshd.docker.ownership import may_be_dockers
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.propagation import Propagation
 from meshd.feature import Feature
@@ -77,6 +77,13 @@ class DockerFeature(Feature):
             )
             self._in_use.set()
         return self.ctx
+
+    @on_demand
+    async def reserve_aux_addresses(self) -> None:
+        """At start-up, reserve the auxiliary addresses of this host's Docker networks."""
+        from meshd.docker import binding
+
+        binding.keep_all_aux(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about paused containers."""

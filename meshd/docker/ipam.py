@@ -18,6 +18,7 @@ from meshd.docker import protocol as cnm
 from meshd.docker.context import DockerContext
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
+from meshd.docker.ownership import OWNER
 from meshd.endpoints import reserved
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach, release_vanished
@@ -204,7 +205,7 @@ async def _detach_stale_holder(
                 endpoint_ctx,
                 await with_dead_container(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_]),
             )
-        if attachment is None or not attachment.owner.startswith(f"{binding.OWNER}/"):
+        if attachment is None or not attachment.owner.startswith(f"{OWNER}/"):
             continue
         link = attachment.host_if
         if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:

@@ -20,6 +20,7 @@ from meshd.docker.datadir import Installation
 from meshd.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.docker.engine import ContainerFacts
 from meshd.docker.helperlink import HelperError, Verb
+from meshd.docker.ownership import OWNER
 from meshd.docker.starts import Question, Survey
 from meshd.endpoints import amend
 from meshd.endpoints.context import EndpointContext
@@ -34,7 +35,7 @@ from meshd.storage import files
 
 log = structlog.get_logger("meshd.docker")
 
-RUNTIME = binding.OWNER
+RUNTIME = OWNER
 FILE = "docker-installation.json"  # in state_dir; at boot, dockerd cannot be asked where its files are
 ANONYMOUS = ContainerRef(RUNTIME, automatic=True)
 

@@ -60,7 +60,7 @@ class _Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 _FIELDS: dict[type, int] = {
-    shape: len(msgspec.structs.fields(shape)) - 1  # the number of known fields, not counting ``rest``
+    shape: len(shape.__struct_fields__) - 1  # the number of known fields, not counting ``rest``
     for shape in (*LIVE_BODY.values(), *DEAD_BODY.values())
 }
 _RECORD_FIELDS: Final = len(_Record.__struct_fields__)

@@ -16,9 +16,11 @@ from structlog.testing import capture_logs
 from meshd import daemon, startup
 from meshd.addresses.confirmations import Confirmations
 from meshd.api.server import ApiServer
+from meshd.bridges import ports
 from meshd.bridges.keeper import PortKeeper
 from meshd.cni.server import DeferredCni
 from meshd.dns.server import Resolver
+from meshd.docker import binding
 from meshd.docker.containernames import ContainerNames
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
@@ -28,7 +30,7 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import PassedSockets
 from meshd.lanaddress.keeper import Keeper
-from meshd.model import Attachment, Item, Kind, Version
+from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
 from meshd.runtime.diskwriter import DiskWriter
@@ -47,6 +49,8 @@ __all__ = ["server"]
 pytestmark = pytest.mark.usefixtures("no_threads")
 
 FORWARDING = Forwarding(v4=True, v6=True)
+BRIDGE = Kind.LOCAL_BRIDGE, Bridge("br0", bytes.fromhex("020000000001"))
+DOCKER_NETWORK = Kind.DOCKER_NETWORK, DockerNetwork("d0c", b"", "blue", ())
 EARLY_TASKS = {
     "gossip": (Gossip, "run"),
     "grants": (Confirmations, "run"),
@@ -128,13 +132,13 @@ class Process:
         steps.skip("default bridge", daemon, "ensure_bridge")
         steps.skip("release other boots", daemon.detach, "release_other_boots")
         steps.skip("sweep", daemon.lan, "delete_unused_vlans")
-        steps.skip("recover ports", daemon.ports, "recover")
-        steps.skip("keep Docker's addresses", daemon.binding, "keep_all_aux")
+        steps.skip("recover ports", ports, "recover")
+        steps.skip("keep Docker's addresses", binding, "keep_all_aux")
         steps.watch("serve", ApiServer, "serve")
         steps.watch("adopt", Reconciler, "start")
         steps.skip("catch up", DeferredCni, "catch_up")
         steps.watch("stop serving", ApiServer, "stop")
-        steps.skip("stop ports", daemon.ports, "stop")
+        steps.skip("stop ports", ports, "stop")
         steps.watch("flush", DiskWriter, "flush")
 
     def _assembled(self, *parts):
@@ -186,6 +190,8 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
     process, server, mock_clock
 ):
     server.configure("[vxlan]\nport = 4790")
+    server.load(BRIDGE, DOCKER_NETWORK)
+    process.steps.take()
     async with process.running() as cluster:
         assert [step for step in process.start if step not in TASKS] == [
             "STATUS=loading the state", "lock", "open kernel", "watch kernel", "read ahead", "load", "look for twin",
@@ -193,7 +199,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting the kernel's state", "adopt",
             "catch up", "READY=1",
         ]  # fmt: skip
-        assert TASKS.keys() - process.start == {"metrics", "container names"}
+        assert TASKS.keys() - process.start == {"metrics"}
         assert LATE_TASKS.keys() <= {*process.start[process.start.index("adopt") :]}
         assert (cluster.ready, cluster.forwarding, sockets(server)) == (
             True,
@@ -245,6 +251,7 @@ async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_
     process, server, number, mock_clock, monkeypatch
 ):
     server.configure('[metrics]\nlisten = "127.0.0.1"', plugin=server.folder / "docker.sock")
+    server.load(BRIDGE)
     async with process.running() as cluster:
         assert ("metrics" in process.start, sockets(server)) == (
             True,
