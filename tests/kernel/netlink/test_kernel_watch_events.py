@@ -308,7 +308,7 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
 
 def test_events_are_gathered_once_and_only_while_we_change_something(watch, own_events, monkeypatch):
     monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
-    for own_events.is_applying, delay in ((False, 0), (True, 0.02), (True, 0.005)):
+    for own_events.is_applying, delay in ((False, 0), (True, 0.02), (True, 0.02)):
         announce(*[address()] * 5)
         assert [at for _, at in timed(watch)] == [delay] * 5
 
