@@ -54,10 +54,10 @@ _PACKET = """
 		meta l4proto udp $flow @m_flows_$way$v update @m_flows_$way$v { $flow } return
 		meta l4proto udp $flow @m_flows_$back$v update @m_flows_$back$v { $flow } return
 		meta protocol != $families return
-		meta l4proto tcp goto m_tcp_$way
-		[in] meta mark & $vouched != 0 return
 		[4] ip frag-off & 0x1fff != 0 return
 		[6] frag frag-off != 0 return
+		meta l4proto tcp goto m_tcp_$way
+		[in] meta mark & $vouched != 0 return
 		ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 return
 		meta l4proto != { udp, sctp } goto m_portless_$way
 		meta l4proto sctp $any_flow @m_others_$way$v update @m_others_$way$v { $any_flow } return

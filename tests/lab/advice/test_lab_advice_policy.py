@@ -71,7 +71,7 @@ def test_the_warning_outlasts_the_isolated_containers_until_the_policy_is_typed_
     wait_for(
         "the old rules end",
         NOTICED_S,
-        lambda: '"mh' not in run(host, "nft list set bridge meshd_policy m_watched"),
+        lambda: "m_watched" not in run(host, "nft -t list table bridge meshd_policy"),
     )
     assert not is_enforced(*containers)
     printed(host, f"{LOST}.* or with meshctl policy allow and isolate")
