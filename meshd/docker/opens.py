@@ -12,6 +12,7 @@ import signal
 import struct
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -24,6 +25,7 @@ OPENS_IN_FOLDER = ctypes.c_uint64(0x10000 | 0x8000000)  # FAN_OPEN_PERM | FAN_EV
 IN_CREATE, AT_FDCWD = 0x100, -100
 EVENT = struct.Struct("16xii")  # the fields fd and pid of fanotify_event_metadata
 HANG_S = 20
+REVIEW_S = HANG_S / 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -56,11 +58,16 @@ class OpenWatch:
         self._timer, kill = ctypes.c_void_p(), struct.pack("Pi56x", 0, signal.SIGKILL)
         _call("timer_create", time.CLOCK_MONOTONIC, kill, ctypes.byref(self._timer))
         stack.callback(_call, "timer_delete", self._timer)
+        self._wake: Callable[[], None] | None = None  # set while ``run`` sleeps, with the timer stopped
 
     def add(self, container: str) -> None:
         """Watch a container, unless its start opens no suitable file."""
         with contextlib.suppress(OSError):
             self.watched[container] = path = ContainerFiles(self.installation, container).last_opened()
+            if (wake := self._wake) is not None:
+                self._wake = None
+                self._kill_after(HANG_S)
+                wake()
             _call("fanotify_mark", self._opens, FAN_MARK_ADD, OPENS_IN_FOLDER, AT_FDCWD, bytes(path.parent))
             return
         self.watched.pop(container, None)
@@ -78,22 +85,51 @@ class OpenWatch:
         self._suspended.discard(fd)
         os.close(fd)
 
-    async def run(self, on_open: Callable[[str, int], None]) -> None:
-        """Call ``on_open`` with a container's id and the argument for ``resume``, until cancelled."""
+    async def run(
+        self,
+        on_open: Callable[[str, int], None],
+        review: Callable[[], None],
+        task_status: trio.TaskStatus[None],
+    ) -> None:
+        """Call ``on_open`` with a container's id and the argument for ``resume``, until cancelled.
+
+        ``review`` is called every REVIEW_S while any container is watched.
+        """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                trio.to_thread.run_sync, self._read, trio.lowlevel.current_trio_token(), on_open
-            )
+            token, reading = trio.lowlevel.current_trio_token(), trio.Event()
+            nursery.start_soon(trio.to_thread.run_sync, self._read, token, on_open, reading)
             try:
+                await reading.wait()  # until then, this process must not open a file of a watched container
+                task_status.started()
                 while True:
-                    _call("timer_settime", self._timer, 0, struct.pack("4l", 0, 0, HANG_S, 0), None)
-                    await trio.sleep(HANG_S / 4)
+                    self._kill_after(HANG_S)
+                    await trio.sleep(REVIEW_S)
+                    if self.watched or self._suspended:
+                        review()
+                    else:
+                        await self._until_watching()
             finally:
                 for container in [*self.watched]:  # without the thread, this process's own open() would hang
                     self.remove(container)
                 os.eventfd_write(self._stop, 1)
 
-    def _read(self, token: trio.lowlevel.TrioToken, on_open: Callable[[str, int], None]) -> None:
+    async def _until_watching(self) -> None:
+        """Sleep without the timer, because a hang blocks nobody while no container is watched."""
+        added = trio.Event()
+        self._wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, added.set)
+        self._kill_after(0)
+        if not self.watched:  # the thread may have added one meanwhile
+            await added.wait()
+        self._wake = None
+
+    def _kill_after(self, seconds: int) -> None:
+        """Restart the timer that kills this process, or stop it if ``seconds`` is 0."""
+        _call("timer_settime", self._timer, 0, struct.pack("4l", 0, 0, seconds, 0), None)
+
+    def _read(
+        self, token: trio.lowlevel.TrioToken, on_open: Callable[[str, int], None], reading: trio.Event
+    ) -> None:
+        token.run_sync_soon(reading.set)
         poll = select.poll()
         for fd in (self._stop, self._created, self._opens):
             poll.register(fd, select.POLLIN)

@@ -19,7 +19,6 @@ log = structlog.get_logger("meshd.docker")
 POLL_S = 0.003
 TURN_S = 30.0  # the longest turn; the usual one ends within 0.1 s
 STOPPING_S = 30.0  # how long dockerd may call a container running after it has deleted one of its endpoints
-REVIEW_S = 5.0  # how often to stop watching containers that run or were removed
 
 
 class Turns:
@@ -52,17 +51,18 @@ class Turns:
         with contextlib.ExitStack() as stack:
             self._watch = watch = OpenWatch(self.installation, stack)
             async with trio.open_nursery() as self._nursery:
-                self._nursery.start_soon(
-                    watch.run, lambda *args: self._nursery.start_soon(self._opened, *args)
+                await self._nursery.start(
+                    watch.run, lambda *args: self._nursery.start_soon(self._opened, *args), self._review
                 )
                 task_status.started(self._nursery.cancel_scope)
-                while True:
-                    await trio.sleep(REVIEW_S)
-                    for container, path in watch.watched.copy().items():
-                        runs = ContainerFiles(self.installation, container).is_running()
-                        is_stopping = trio.current_time() < self._stopped_by.get(container, -math.inf)
-                        if (runs and not is_stopping) or not path.parent.exists():
-                            self.finish(container)
+
+    def _review(self) -> None:
+        """Stop watching the containers that run or were removed."""
+        for container, path in self._watch.watched.copy().items():
+            runs = ContainerFiles(self.installation, container).is_running()
+            is_stopping = trio.current_time() < self._stopped_by.get(container, -math.inf)
+            if (runs and not is_stopping) or not path.parent.exists():
+                self.finish(container)
 
     def hold(self, stopped: Iterable[ContainerFiles], stopping: Iterable[str]) -> None:
         """Make these containers wait for their turn when they start."""

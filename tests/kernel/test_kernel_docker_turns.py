@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from meshd.docker import starts, turns
+from meshd.docker import opens, starts, turns
 from meshd.docker.opens import OpenWatch
 from tests.unit.docker.datadirs import DataDir, id_of
 from tests.unit.docker.dockerd import NET
@@ -97,6 +97,22 @@ async def test_a_container_waits_until_the_turn_of_another_ends(engine, second, 
         engine.starts._turns_scope.cancel()
     await until(lambda: engine.passed == ["web", second])
     assert end == "helper exits" or await engine.requester() == [second]
+
+
+async def test_the_helper_has_a_timer_only_while_it_watches_a_container(engine, monkeypatch):
+    timer = []
+    monkeypatch.setattr(opens, "REVIEW_S", 0.01)
+    monkeypatch.setattr(OpenWatch, "_kill_after", lambda _, seconds: timer.append(seconds))
+    await engine.ask("hold")
+    for name in ("web", "db"):
+        engine.data.save(name, running=True)
+    await until(lambda: timer[-1:] == [0])
+    timer.clear()
+    await trio.sleep(0.05)
+    assert not timer
+    engine.create("new")
+    await until(lambda: len(timer) > 2)
+    assert {*timer} == {opens.HANG_S}
 
 
 async def test_a_start_that_began_before_the_watch_goes_first(engine):
