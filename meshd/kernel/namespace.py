@@ -73,7 +73,7 @@ class Namespace:
         self._conntrack = Conntrack()
         self._applier = Applier(self._netlink, self._links, self._firewall, self._own_events, self._conntrack)
         # meshd's rules in other programs' firewalls
-        self.openings = Openings(self._own_events, self._firewall.socket.generation, self._table)
+        self.openings = Openings(self._own_events, self._firewall.socket.foreign_generation, self._table)
         self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
         self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
         self.routing = Routing(self._netlink)  # the features' routing rules and routes

@@ -54,6 +54,11 @@ class NftSocket:
             self._epoch += 1
         return self._epoch
 
+    def foreign_generation(self) -> int | None:
+        """Like ``generation``, but the transactions of this connection leave the number unchanged."""
+        epoch = self.epoch()
+        return None if self._expected is None else epoch
+
     def generation(self) -> int | None:
         """Return the kernel's counter of nftables transactions, or None if the kernel has no nftables."""
         link = self.link()

@@ -52,7 +52,7 @@ def named(chain: Chain) -> Named:
 class Openings:
     """Manages one cluster's rules in the other firewalls of a namespace. Use one thread at a time.
 
-    ``generation`` returns the kernel's counter of nftables transactions. ``table`` is the name of the
+    ``generation`` returns a number that changes with the other firewalls. ``table`` is the name of the
     cluster's own nftables tables.
     """
 

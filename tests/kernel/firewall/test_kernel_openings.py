@@ -398,3 +398,12 @@ def test_the_fate_of_queries_is_predicted_with_the_name_and_address_of_each_brid
                 else pytest.raises(KernelError, match="ip t one drops")
             ):
                 host.call(lambda opens=opens: host.kernel.names.open(opens=opens))
+
+
+def test_other_firewalls_are_read_again_after_their_changes_but_not_after_ours(host):
+    before = host.call(host.kernel.openings.firewalls)
+    host.call(host.kernel._firewall.socket.run, "add table inet meshd_services")
+    assert host.call(host.kernel.openings.firewalls) is before
+    host.run("nft", "add table inet other")
+    host.call(host.kernel._firewall.socket.run, "delete table inet meshd_services")
+    assert host.call(host.kernel.openings.firewalls) is not before
