@@ -32,6 +32,8 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
            lambda api: networks.count(api.cluster)),
     Metric("endpoints", "Number of endpoints on all hosts.", lambda api: len(api.cluster.endpoints)),
     Metric("local_endpoints", "Number of endpoints on this host.", lambda api: len(api.cluster.attachments)),
+    Metric("overload_slowdown", "Factor by which a lack of CPU time slows failure detection. Normally 1.",
+           lambda api: api.cluster.node.slowdown),
     Metric("health_findings", "Number of health warnings in `meshctl status`.",
            lambda api: len(health(api.cluster, api.mtu_watch))),
     Metric("kernel_missing", "Number of kernel objects that should exist but do not.",

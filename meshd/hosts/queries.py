@@ -55,13 +55,14 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
         request = msgspec.json.decode(body, type=query.request)
     except ValueError as error:  # includes msgspec's decoding errors
         return [Reply(b"", f"its meshd version does not understand the query: {error}"[:500])]
+    timeout_s = query.timeout_s * peers.gossip.node.patience
     try:
-        with trio.fail_after(query.timeout_s):
+        with trio.fail_after(timeout_s):
             found = msgspec.json.encode(await function(request))
     except MeshdError as error:
         return [Reply(b"", error.what[:500])]
     except trio.TooSlowError:
-        return [Reply(b"", f"the query timed out after {query.timeout_s:g} s")]
+        return [Reply(b"", f"the query timed out after {timeout_s:g} s")]
     ends = range(QUERY_MAX_BYTES, len(found) + QUERY_MAX_BYTES, QUERY_MAX_BYTES)
     return [Reply(found[end - QUERY_MAX_BYTES : end], more=end < len(found)) for end in ends]
 
@@ -77,7 +78,7 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
     else:
         try:
             async with cluster.peers.query_streams:
-                with trio.fail_after(query.timeout_s + TRANSIT_S):
+                with trio.fail_after((query.timeout_s + TRANSIT_S) * cluster.node.patience):
                     replies = await cluster.peers.streams.query(
                         host, address, messages.Query(query.name, body)
                     )
@@ -110,9 +111,10 @@ async def ask_live(
     """
     wanted, alive = set(hosts), set(cluster.peers.tables.alive())
     answers, errors = await ask_all(cluster, wanted & alive, query, request)
-    if answers and len(answers) + len(errors) > QUERIES_AT_ONCE:
+    if (answers and len(answers) + len(errors) > QUERIES_AT_ONCE) or cluster.node.slowdown > 1:
         # After a change, all hosts are busy at once. Those that were asked last had longer to finish than
-        # those that were asked first, so give the first ones that time too.
+        # those that were asked first, so give the first ones that time too. If the change has overloaded the
+        # cluster, the timeouts are also longer now.
         later, errors = await ask_all(cluster, errors, query, request)
         answers |= later
     down = {host: f"host {cluster.peers.tables.host_name(host)} is down" for host in wanted - alive}

@@ -96,6 +96,7 @@ from meshd.wire.seal import Sealer
 # Of the records received in one sync (anti-entropy over TCP), at most this many are forwarded by gossip.
 # Other hosts get the rest by their own anti-entropy.
 FLOOD_SYNC_MAX_ITEMS = 500
+PATIENCE_MAX = 2.5  # keeps the usual timeout of a query below those of a stream and of meshctl
 
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
@@ -472,6 +473,16 @@ class Node:
     def agreed_at(self) -> float:
         """When this host last had all of a peer's records: their digests matched, or a sync succeeded."""
         return self.anti_entropy.agreed_at
+
+    @property
+    def slowdown(self) -> int:
+        """The factor by which work that can wait should slow down; 1 unless the cluster is overloaded."""
+        return self.swim.overload.slowdown
+
+    @property
+    def patience(self) -> float:
+        """The factor for timeouts on peers' answers; 1 unless the cluster is overloaded."""
+        return min(self.slowdown, PATIENCE_MAX)
 
     def disagreement_s(self, now: float) -> float:
         """Return for how long this host has had a live peer without matching any peer's records."""

@@ -143,7 +143,7 @@ class Streams:
                 slot.callback(self._inbound.release)
                 async with stream:
                     conversation = Conversation(stream, self._make_channel(None))
-                    await conversation.establish()
+                    await conversation.establish(self._node.patience)
                     await self._answer(conversation, release_slot=slot.close)
         except FAILURES as error:
             self._node.counters[f"stream: {getattr(error, 'reason', type(error).__name__)}"] += 1
@@ -256,7 +256,7 @@ class Streams:
     async def probe(self, peer: HostId, address: Address, nonce: int) -> None:
         """Probe ``peer`` over TCP after it failed to answer over UDP."""
         try:
-            with trio.fail_after(STREAM_CONNECT_S):
+            with trio.fail_after(STREAM_CONNECT_S * self._node.patience):
                 async with self._open(peer, address) as conversation:
                     await conversation.send([StreamPing(nonce=nonce)])
                     async for message in conversation:
@@ -363,7 +363,7 @@ class Streams:
             async with stream:
                 conversation = Conversation(stream, self._make_channel(peer))
                 try:
-                    await conversation.establish()
+                    await conversation.establish(self._node.patience)
                 except (_ClosedError, trio.BrokenResourceError):
                     raise _RefusedError("cut-short") from None
                 yield conversation
@@ -430,12 +430,12 @@ class Conversation:
                         await self._read()
         return self._messages.popleft()
 
-    async def establish(self) -> None:
-        """Complete the handshake within a total of STREAM_CONNECT_S.
+    async def establish(self, patience: float = 1) -> None:
+        """Complete the handshake within a total of STREAM_CONNECT_S, times ``patience``.
 
         The deadline keeps slow, unauthenticated clients from occupying all STREAMS_INBOUND slots.
         """
-        with trio.fail_after(STREAM_CONNECT_S):
+        with trio.fail_after(STREAM_CONNECT_S * patience):
             await self._flush()
             while not self._channel.established:
                 await self._read()

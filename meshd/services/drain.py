@@ -88,7 +88,8 @@ async def _set_here(
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
     await data_plane.settled()
-    silent = await propagation.wait(id_, CONFIRMED_WITHIN_S) if id_ in cluster.endpoints else []
+    patience_s = CONFIRMED_WITHIN_S * cluster.node.patience
+    silent = await propagation.wait(id_, patience_s) if id_ in cluster.endpoints else []
     return Drained(
         text_id(id_), name, cluster.host_name(cluster.me), draining, [*map(cluster.host_name, silent)]
     )

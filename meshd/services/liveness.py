@@ -33,6 +33,7 @@ SETTLED_EVERY = (
     8  # a backend that keeps answering, or stays silent, is probed only in one of this many rounds
 )
 PROBED_PER_ROUND = 128
+REFUTED_WITHIN_S = 2.0  # for each step of slowdown (swim/overload.py), the first probe waits this long
 COUNTED_S = 60  # how long the kernel keeps a backend's counter after its last frame
 
 _CHAINS = f"""\
@@ -93,7 +94,8 @@ class Liveness:
         while True:
             if not self._probed and self._table.doubtful_backends():
                 # Creating the table runs nft, which must not delay the removal of the backends' slots.
-                await trio.lowlevel.checkpoint()
+                # Under overload the failure is probably false, and 30 ms on each host would cause the next.
+                await trio.sleep(REFUTED_WITHIN_S * (self._cluster.node.slowdown - 1))
                 await self._cluster.reconciler.settled()
             self._changed = trio.Event()
             doubted = {
@@ -135,7 +137,7 @@ class Liveness:
         await reconciler.settled()
         sources = {network: self._sources(network) for network in {doubted[id_].network for id_ in due}}
         sent = [id_ for id_ in due if self._send(doubted[id_], sources[doubted[id_].network])]
-        await trio.sleep(ROUND_S)
+        await trio.sleep(ROUND_S * self._cluster.node.slowdown)
         if not sent or self.ruleset.error is not None:
             return
         try:

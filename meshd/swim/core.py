@@ -21,6 +21,7 @@ from meshd.swim import events, health
 from meshd.swim.members import VIEW_ACCUSES, Roster, State, is_valid_claim
 from meshd.swim.others import PeerStates
 from meshd.swim.outbox import Flood, Outbox, drain
+from meshd.swim.overload import LATE_S, Overload
 from meshd.swim.own import ClaimResult, OwnClaim
 from meshd.swim.probe import Prober
 from meshd.swim.relay import Relays
@@ -50,12 +51,13 @@ class Swim:
         state, which pings and acks carry.
         """
         self.me = me
-        self.health = health.Health()
         self._digest = digest
         self._outbox = Outbox()
         self._own_claim = OwnClaim(me, facts, incarnation)
         self._roster = Roster(me)
         self._roster.apply(self._own_claim.item)
+        self.overload = Overload(self._roster.addresses)
+        self.health = health.Health(self.overload)
         self._relays = Relays()
         self._prober = Prober(self._roster, self.health, PeriodClock(me, wall_offset_s), self._outbox, rng)
         self._others = PeerStates(self._roster, self._prober, self.health, self._outbox)
@@ -159,6 +161,7 @@ class Swim:
         if self._own_claim.left:
             return
         self._handle_pause(now)
+        self.overload.tick(now)
         self._outbox.sends += self._relays.tick(now)
         failed = self._prober.tick(now)
         if failed is not None:
@@ -242,6 +245,9 @@ class Swim:
         It received nothing during the pause, so a missing answer proves nothing.
         """
         late = now - self.deadline()
+        # A suspicion's deadline shows no delay, because a confirmation can move it into the past.
+        if late > LATE_S and now - self._prober.deadline() > LATE_S:
+            self.overload.delayed(now)
         if late <= PAUSE_S:
             return
         self._prober.cancel(now)

@@ -1,8 +1,10 @@
 """How much this host trusts its own observations (Lifeguard IV-A, "local health multiplier").
 
 A score of 0 is healthy. Probe periods, timeouts and the duration of new suspicions are multiplied by the
-score plus 1.
+score plus 1, or by the slowdown under overload if that is more.
 """
+
+from meshd.swim.overload import Overload
 
 HEALTH_MAX = 8  # the worst health score (S in the Lifeguard paper)
 
@@ -18,12 +20,14 @@ OVERLOADED = 1  # penalty for a probe during which this host's own timers ran la
 class Health:
     """This host's health score, from 0 (healthy) to HEALTH_MAX."""
 
-    score = 0
+    def __init__(self, overload: Overload) -> None:
+        self.score = 0
+        self.overload = overload
 
     @property
     def scale(self) -> int:
         """The factor (1..HEALTH_MAX + 1) by which poor health stretches probe periods and timeouts."""
-        return self.score + 1
+        return max(self.score + 1, self.overload.slowdown)
 
     def adjust(self, delta: int) -> None:
         """Add ``delta`` to the score, clamped to its range."""

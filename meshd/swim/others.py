@@ -40,6 +40,8 @@ class PeerStates:
 
     def tick(self, now: float) -> None:
         """Declare the members whose suspicion has expired to be failed."""
+        if self._suspicions:
+            self._suspicions.stretch(self._health.overload.slowdown)
         while self._suspicions and (due := self._suspicions.due(now, self._confirmations_needed())):
             for host in due:
                 verdict = self._roster.members[host].item(Rank.FAILED)
@@ -60,6 +62,8 @@ class PeerStates:
         if quiet:
             return
         was, facts, incarnation = before or "", member.facts, member.incarnation
+        if before is State.SUSPECT and member.state is State.ALIVE and facts == old:
+            self._health.overload.refuted(now)
         if member.state is not before and member.state is not State.SUSPECT:
             self._outbox.events.append(_NEWS[member.state](member.id, facts, incarnation, was))
         elif old is not None and member.state in PARTICIPATES and facts != old:

@@ -20,13 +20,10 @@ from meshd.swim.events import MemberDegraded, StreamProbe
 from meshd.swim.health import OVERLOADED, PROBE_OK, Health, failed_probe
 from meshd.swim.members import PARTICIPATES, Member, Roster, State
 from meshd.swim.outbox import Outbox, drain
+from meshd.swim.overload import LATE_S
 from meshd.swim.ring import PeriodClock
 
 PROBE_TIMEOUT_S = 0.3  # timeout for a direct ping; a LAN answers within 1 ms unless a scheduler stalls
-# A host whose timers run later than this is short of CPU time. Often its peers are too, because they share a
-# hypervisor or are processing the same burst of updates. Each false suspicion would then be gossiped to all
-# of them and add to their load, so the host lengthens its timeouts before it suspects anyone.
-LATE_S = 0.1
 # How many hosts are asked to ping an unresponsive target (k in SWIM 3.1; Lifeguard's value).
 INDIRECT_PROBES = 3
 # Extra UDP pings to a target that answered only over TCP, to tell blocked UDP from packet loss. With 10 %
@@ -69,6 +66,9 @@ class Prober:
         self._rng = rng
         self._round: Round | None = None
         self._retry: tuple[HostId, int, float] | None = None
+        self._unanswered: tuple[HostId, int] | None = (
+            None  # the last ping that no host had an ack for in time
+        )
         self._pings: list[tuple[HostId, int]] = []
         self._cuts = CutLinks(roster, out)
 
@@ -81,6 +81,8 @@ class Prober:
             return True
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
+            if self._unanswered == (sender, nonce):
+                self._health.overload.acked(sender, math.inf, now)
             if awaited := self._cuts.expects_ack(sender, nonce):
                 self.direct_ack(self._roster.members[sender], None, now)
             return awaited
@@ -94,6 +96,8 @@ class Prober:
         """Record that a ping was answered over UDP: the link works, and has this round-trip time."""
         if sent is not None:
             rtt = now - sent
+            usual = PROBE_TIMEOUT_S if member.rtt_s is None else member.rtt_s
+            self._health.overload.acked(member.id, rtt - usual, now)
             member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
         self._cuts.clear(member)
         if member.degraded:
@@ -153,6 +157,8 @@ class Prober:
         if now >= self._clock.starts:
             if probe is not None:
                 self._round = None
+                if not probe.acked:
+                    self._unanswered = probe.target, probe.nonce
                 failed = self._end_round(probe, now)
             self._start_round(now)
         return failed
@@ -234,7 +240,7 @@ class Prober:
             return None
         if target.incarnation != probe.incarnation or target.state not in PARTICIPATES:
             return None  # the target has a new incarnation, or has failed or left, since the probe began
-        if probe.late and probe.scale < self._health.scale:
+        if probe.scale < (self._health.scale if probe.late else self._health.overload.slowdown):
             return None  # the timeouts were too short for this host; at the longest, a probe always counts
         if probe.tried_tcp:
             if not target.degraded:

@@ -44,8 +44,8 @@ class Suspicion(msgspec.Struct, eq=False):
 
     incarnation: int
     since: float  # when the suspicion began, in monotonic seconds; moved later if this host is paused
-    # The factor for the timeout: this host's health score + 1 when the suspicion began. It stays fixed,
-    # because failed probes of a dead host can worsen the score, which would delay declaring that host failed.
+    # The factor for the timeout: this host's health score + 1 when the suspicion began. Only overload raises
+    # it later. Failed probes of a dead host worsen the score too, and must not delay the verdict on it.
     scale: int
     accusers: set[HostId] = set()
 
@@ -93,6 +93,12 @@ class Suspicions:
         for suspicion in self._by_host.values():
             suspicion.since += by_s
         self._next_expiry = None
+
+    def stretch(self, scale: int) -> None:
+        """Raise the factor for each suspicion's timeout to at least ``scale``."""
+        for suspicion in self._by_host.values():
+            if suspicion.scale < scale:
+                suspicion.scale, self._next_expiry = scale, None
 
     def next_expiry(self, k: int) -> float:
         """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""

@@ -64,6 +64,7 @@ class Host:
         self.boots = 0
         self.armed = math.inf
         self.asleep_until = -math.inf
+        self.unread = []  # the datagrams in its socket (overload.py)
 
 
 class World:
@@ -412,9 +413,9 @@ def size(usual, soak):
     return soak if SOAK else usual
 
 
-def preloaded(seed, count, **faults):
+def preloaded(seed, count, kind=World, **faults):
     """Make ``count`` hosts whose stores hold all members already: large clusters, without simulating a join."""
-    world = World(seed, **faults)
+    world = kind(seed, **faults)
     for n in range(count):
         host = Host(n, world.random.randbytes(16), 0.0)
         world.hosts.append(host)

@@ -234,7 +234,7 @@ def denied(
     """
     if suggest and choice.write:
         raise WrongUsage("--suggest cannot be combined with --quiet or --format")
-    answer = _warn(invocation.client.get("policy", "denied", network=network))
+    answer = _warn(invocation.client.for_all_hosts().get("policy", "denied", network=network))
     start = 0 if since is None else time.time() - since
     flows = choice.select(flow for flow in answer["flows"] if (flow.get("last_seen") or start) >= start)
     if suggest:

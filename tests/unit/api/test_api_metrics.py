@@ -70,6 +70,7 @@ async def test_each_figure_comes_from_its_own_source():
     del samples["meshd_networks",]
     assert {key: value for key, value in samples.items() if value} == {
         ("meshd_info", __version__): 1, ("meshd_endpoints",): 5, ("meshd_local_endpoints",): 4, ("meshd_health_findings",): 3,
+        ("meshd_overload_slowdown",): 1,
         ("meshd_kernel_fights",): 12, ("meshd_disagreement_seconds",): 13, ("meshd_ring_keys",): 1, ("meshd_members", "alive"): 2,
         ("meshd_datagrams_send_errors_total",): 11, ("meshd_member_failed_since_seconds", "host2"): 1_700_000_900.5,
         ("meshd_member_failed_since_seconds", "00000000"): 1_700_000_007,

@@ -70,6 +70,20 @@ async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(size
     assert await queries.ask(host, MANY[0], TEXT, size) == "x" * (size - 2)
 
 
+@pytest.mark.parametrize("slowdown", [1, 9])
+async def test_a_query_gets_more_time_if_the_cluster_becomes_overloaded(autojump_clock, slowdown):
+    one, two = World(2).hosts
+
+    async def slow(_):
+        one.node.swim.overload.slowdown = two.node.swim.overload.slowdown = slowdown
+        await trio.sleep(2 * TEXT.timeout_s)
+        return "done"
+
+    two.hooks.add(Hooks(queries=[TEXT.answered_by(slow)]))
+    answers, _ = await queries.ask_live(one, [two.me], TEXT, 3)
+    assert answers == ({two.me: "done"} if slowdown > 1 else {})
+
+
 async def test_the_asking_host_waits_a_second_longer_than_the_answering_one(autojump_clock):
     async def slow(*_):
         await trio.sleep(99)

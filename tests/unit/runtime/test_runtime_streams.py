@@ -75,7 +75,7 @@ class Gossip:
     """Stands for the parts around one end of a stream."""
 
     def __init__(self, host):
-        self.node = type("Node", (), {"me": host, "counters": Counter()})()
+        self.node = type("Node", (), {"me": host, "counters": Counter(), "patience": 1})()
 
 
 async def test_who_asks_by_stream_hears_at_which_address_it_is_seen(nursery):

@@ -32,7 +32,7 @@ OPEN = SyncOpen(STORE.digests.count, STORE.digest)
 class Host(nullcontext):
     """Stands for node, gossip and listener of host A; the test plays host B. ``told``: what the node was told."""
 
-    me, store, now = A, STORE, staticmethod(trio.current_time)
+    me, store, patience, now = A, STORE, 1, staticmethod(trio.current_time)
     socket = SimpleNamespace(getsockname=lambda: AT, getpeername=lambda: AT)
 
     def __init__(self, nursery):

@@ -126,6 +126,22 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
         assert site.one.features.services.liveness.ruleset.wanted() == {}
 
 
+@pytest.mark.parametrize("refuted", [True, False])
+async def test_under_overload_backends_are_probed_only_if_the_failure_lasts(
+    autojump_clock, monkeypatch, refuted
+):
+    async with running(monkeypatch) as site:
+        services, site.answers = site.one.features.services, False
+        site.one.node.swim.overload.slowdown = 4
+        services.service_table.set_failed({site.two.me})
+        await trio.sleep(5)
+        assert (site.states()["web2"], services.liveness.ruleset.wanted()) == ("failed", {})
+        if refuted:
+            services.service_table.set_failed(set())
+        await trio.sleep(LONG_S)
+        assert (bool(site.probes), site.refused()) == ((False, 0) if refuted else (True, 1))
+
+
 @pytest.mark.parametrize("silent", ["machine", "container"])
 async def test_a_stopped_daemon_keeps_its_backends_until_they_fall_silent(
     autojump_clock, monkeypatch, silent

@@ -3,10 +3,11 @@
 import pytest
 
 from meshd.swim.health import HEALTH_MAX, Health, failed_probe
+from meshd.swim.overload import Overload
 
 
 def test_the_score_stays_within_its_bounds():
-    health = Health()
+    health = Health(Overload(()))
     health.adjust(-1)
     assert (health.score, health.scale) == (0, 1)
     health.adjust(HEALTH_MAX + 5)

@@ -1,0 +1,63 @@
+"""Failure detection among hosts that are short of CPU time."""
+
+import pytest
+
+from meshd.swim.events import MemberFailed, MemberSuspect
+from tests.sim.overload import SharedCores
+from tests.sim.world import preloaded
+
+HOSTS, CORES = 30, 0.2
+BURSTS, BURST_EVERY_S = 8, 10
+
+
+def claims(world, kind):
+    return len({(event.id, event.incarnation) for *_, event in world.happened(kind)})
+
+
+def slowdowns(world):
+    return {host.node.slowdown for host in world.running()}
+
+
+def overloaded(seed, bursts):
+    """Return a cluster whose hosts have all had to do the work of several commands."""
+    world = preloaded(seed, HOSTS, SharedCores)
+    world.run(5)
+    world.cores = CORES
+    for _ in range(bursts):
+        for host in world.hosts:
+            world.at(world.random.random(), lambda host=host: world.work(host, world.random.uniform(0, 0.05)))
+        world.run(BURST_EVERY_S)
+    return world
+
+
+def detection_s(world, within_s):
+    world.crash(world.hosts[-1])
+    return world.run_until(lambda: world.all_see(world.hosts[-1], "failed"), within_s)
+
+
+def test_false_suspicions_die_out_and_detection_is_as_fast_as_before(seed):
+    world = overloaded(seed, BURSTS)
+    assert claims(world, MemberSuspect) <= 9  # about 18 without the slowdown
+    assert claims(world, MemberFailed) == 0
+    world.run_until(lambda: slowdowns(world) == {1} and world.all_alive(), 120, step_s=1)
+    world.cores = None
+    world.run(10)
+    detection_s(world, within_s=7)
+
+
+def test_an_overloaded_cluster_still_finds_a_failure(seed):
+    world = overloaded(seed, 2)
+    assert max(slowdowns(world)) > 1
+    detection_s(world, within_s=60)
+
+
+@pytest.mark.parametrize("fault", ["loss", "partition", "one slow host"])
+def test_other_faults_do_not_slow_the_cluster_down(seed, fault):
+    world = preloaded(seed, 12, loss=0.2 if fault == "loss" else 0)
+    for second in range(40):
+        if fault == "partition":
+            world.split(world.hosts[:6], world.hosts[6:]) if second % 10 < 3 else world.heal()
+        elif fault == "one slow host" and not second % 3:
+            world.sleep(world.hosts[0], 2.5)
+        world.run(1)
+        assert {host.node.slowdown for host in world.hosts[1:]} == {1}
