@@ -157,7 +157,8 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
         for task in cluster.hooks.tasks:
             nursery.start_soon(task)
-        nursery.start_soon(housekeeping.run, [Job(cni.catch_up), *cluster.hooks.jobs], cluster.node.in_sync)
+        jobs = [Job(cni.catch_up), *cluster.hooks.jobs]
+        nursery.start_soon(housekeeping.run, jobs, cluster.node.in_sync, cluster.activity)
         await cni.catch_up()
         _release_freed_memory()
         cluster.ready = True

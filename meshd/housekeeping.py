@@ -9,11 +9,13 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.runtime import wakeups
+from meshd.runtime.activity import Activity
 from meshd.runtime.hooks import Job
 
 log = structlog.get_logger()
 
 HOUSEKEEPING_S = 5.0  # minimum interval between two rounds of the periodic jobs
+QUIET_S = 30.0  # how often a quiet daemon runs the jobs that do not poll
 
 REST, REST_AT_MOST_S = 1000.0, 30.0
 """After each round, sleep for REST times the CPU time that it used, up to REST_AT_MOST_S. A round visits
@@ -21,28 +23,38 @@ every network and endpoint, so with 1,000 of them a fixed interval would constan
 """
 
 
-async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool]) -> None:
+async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: Activity) -> None:
     """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'."""
-    last_run = [trio.current_time()] * len(jobs)
+    polling = [(number, job.polls) for number, job in enumerate(jobs) if job.polls is not None]
+    full_round_at = trio.current_time()
+    last_run = [full_round_at] * len(jobs)
     rest, cost = HOUSEKEEPING_S, 0.0
     while True:
         await trio.sleep_until(wakeups.after(rest))
         now, used = trio.current_time(), time.process_time()
-        for number, job in enumerate(jobs):
-            if now - last_run[number] >= job.every_s and (not job.needs_sync or in_sync(now)):
+        if activity.is_quiet and now + rest - full_round_at <= QUIET_S + wakeups.SHIFT_S and in_sync(now):
+            due = [number for number, polls in polling if polls()]
+        else:
+            due, full_round_at = [*range(len(jobs))], now
+        for number in due:
+            job = jobs[number]
+            if now - last_run[number] >= job.every_s - wakeups.SHIFT_S and (
+                not job.needs_sync or in_sync(now)
+            ):
                 last_run[number] = now
-                await _attempt(job)
+                await _attempt(job, activity)
         # Other tasks and threads run during a round, so a single expensive round says nothing about the jobs.
         before, cost = cost, time.process_time() - used
         rest = rest_after(min(before, cost))
 
 
-async def _attempt(job: Job) -> None:
+async def _attempt(job: Job, activity: Activity) -> None:
     try:
         if (result := job.run()) is not None and inspect.isawaitable(result):
             await result
     except MeshdError as error:
         log.warning("housekeeping", error=error.what, seldom=True)
+        activity.note()
 
 
 def rest_after(used: float) -> float:

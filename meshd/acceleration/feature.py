@@ -33,6 +33,11 @@ class Accelerator:
         self._captures = 0
         prober.listeners.append(self._review_soon)
 
+    @property
+    def enabled(self) -> bool:
+        """Whether the setting is on."""
+        return self._cluster.settings.acceleration.enabled
+
     async def run(self) -> None:
         """Follow the setting until cancelled."""
         settings = self._cluster.settings
@@ -147,6 +152,6 @@ class AccelerationFeature(Feature):
         yield Hooks(
             on_event={Reloaded: accelerator.reloaded},
             tasks=[accelerator.run],
-            jobs=[Job(accelerator.update_alarm)],
+            jobs=[Job(accelerator.update_alarm, polls=lambda: accelerator.enabled)],
             rulesets=[accelerator.rules],
         )

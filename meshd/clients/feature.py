@@ -53,7 +53,10 @@ class ClientsFeature(Feature):
             },
             tasks=[at_start],
             on_leave=[keeper.leave],
-            jobs=[Job(keeper.sync_soon), Job(lambda: ports.check([*table.values()]))],
+            jobs=[
+                Job(keeper.sync_soon, polls=lambda: table),
+                Job(lambda: ports.check([*table.values()]), polls=lambda: table),
+            ],
             queries=[Deferred(("clients", "client-remove"), self._handlers)],
         )
 

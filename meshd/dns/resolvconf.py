@@ -6,6 +6,7 @@ the host has dropped it. The list is kept in the run directory, which a reboot c
 
 import contextlib
 import ipaddress
+import os
 import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -94,6 +95,8 @@ def _values(text: str, *keywords: str) -> list[str]:
 
 
 def _read(path: Path) -> str:
+    if not os.access(path, os.F_OK):  # most hosts lack two of the files, and an exception costs more
+        return ""
     try:
         with open(path, "rb", buffering=0) as file:  # read_text takes three times as long
             return file.readall().decode(errors="replace")

@@ -44,6 +44,7 @@ ALARM = AlarmKind("names", check="names")
 # survives two missed heartbeats.
 BEAT_S = 2.0
 CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
+UNUSED_CHECK_S = 30.0  # the same on a quiet host without endpoints
 
 OPEN_QUERIES_MAX = 4096  # limit on sockets for relayed UDP queries; each costs meshd at most 6 KiB
 CONNECTIONS_MAX = 512  # limit on TCP clients; each holds two sockets and at most one message per direction
@@ -181,10 +182,16 @@ class Resolver:
                 listener(self.redirected)
         return changed
 
+    def _is_unused(self) -> bool:
+        """Return whether this host is quiet, and has no container whose queries could be redirected."""
+        cluster = self._cluster
+        return not (cluster.attachments or cluster.kept) and cluster.activity.is_quiet
+
     async def _keep_redirect(self) -> None:
         cluster, reported = self._cluster, self.refused()
         while not self._stopping:
-            self._check_now, check_at = trio.Event(), wakeups.after(CHECK_S)
+            self._check_now = trio.Event()
+            check_at = wakeups.after(UNUSED_CHECK_S if self._is_unused() else CHECK_S)
             try:
                 await self._start_redirect()
                 cluster.alarms.clear(ALARM)
@@ -199,6 +206,12 @@ class Resolver:
     async def _beat(self, family: int, address: str) -> None:
         """Send the heartbeat that keeps the redirect active (redirect.py), and follow resolv.conf."""
         while True:
+            if self._is_unused():
+                with trio.move_on_at(wakeups.after(BEAT_S)):
+                    await self._cluster.activity.while_quiet()  # an attach ends this before it returns
+                if not self._stopping and (self._refresh() or not self._is_unused()):
+                    self.check_redirect()
+                continue
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
                 sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
                 sock.sendto(b"", (address, 53))  # raises PermissionError when the redirect's rule takes it

@@ -98,7 +98,10 @@ class DockerFeature(Feature):
             index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._note_use),
             on_record=on_record,
             tasks=[self._follow_containers],
-            jobs=[Job(sync.start_if_due), Job(self._review)],
+            jobs=[
+                Job(sync.start_if_due, polls=lambda: self.cluster.settings.docker.sync_networks),
+                Job(self._review, polls=lambda: self.ctx),
+            ],
             queries=[
                 advice.UNPAUSE_QUERY.answered_by(self._unpause),
                 advice.HEALTH_LOG_QUERY.answered_by(self._health_log),

@@ -30,6 +30,11 @@ class Abandoned:
         # when each endpoint was first seen; its creation time is not used, because the wall clock may jump
         self._since: dict[Life, float] = {}
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether an endpoint's veth may still have both ends on the host."""
+        return len(self._since) > len(self._moved) or bool(self._cluster.locks.left)
+
     async def release(self) -> None:
         """Release the endpoints whose veth was never moved into a container. Call periodically."""
         await release_vanished(self._ctx, await self.find())

@@ -108,12 +108,18 @@ class EndpointsFeature(Feature):
             },
             blocks_deletions=[lambda: bool(self.voided.records) or adoption_pending(cluster, adoption)],
             jobs=[
-                Job(lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now()))),
-                Job(abandoned.release),
+                Job(
+                    lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now())),
+                    polls=lambda: cluster.reconciler.missing(),
+                ),
+                Job(abandoned.release, polls=lambda: abandoned.is_waiting),
                 Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
-                Job(check_orphans),
+                Job(check_orphans, polls=lambda: cluster.reconciler.orphans()),
                 Job(partial(inherited.refresh_all, cluster)),
-                Job(lambda: reserved.expire(cluster, adoption, cluster.clock.now())),
+                Job(
+                    lambda: reserved.expire(cluster, adoption, cluster.clock.now()),
+                    polls=lambda: cluster.locks.reserved,
+                ),
                 Job(recover, needs_sync=True),
                 Job(cluster.writer.collect_tombstones),
                 Job(

@@ -59,6 +59,8 @@ class Offload:
         """Test one host and family at a time, for ever."""
         while True:
             await self.check_next_host(cluster, is_answered)
+            if not self._found:
+                await cluster.activity.while_quiet()
             await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
 
     async def check_next_host(

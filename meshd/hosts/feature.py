@@ -147,24 +147,28 @@ class HostsFeature(Feature):
             allows_first_sync=[partial(joincheck.may_join, cluster)],
             tasks=[own_address.run, partial(self.offload.run, cluster)],
             jobs=[
-                Job(partial(health.check_disk, cluster)),
+                Job(partial(health.check_disk, cluster), polls=lambda: cluster.disk.trouble),
                 Job(own_record.check_clone),
-                Job(cluster.check_bridge_netfilter),
+                Job(cluster.check_bridge_netfilter, polls=lambda: True),
                 Job(lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))),
                 Job(
                     lambda: cluster.alarms.update(NAMESAKES, duplicate_names_alarm(cluster.members.values()))
                 ),
-                Job(lambda: cluster.alarms.update(ALONE, no_peers.check(cluster))),
+                Job(
+                    lambda: cluster.alarms.update(ALONE, no_peers.check(cluster)),
+                    polls=lambda: expiry.failed_since,
+                ),
                 Job(
                     lambda: cluster.alarms.update(
                         health.SHUT, health.blocked_forwarding_alarm(cluster.reconciler.blocked())
-                    )
+                    ),
+                    polls=lambda: cluster.reconciler.blocked(),
                 ),
                 Job(partial(admission_checks.update_alarm, cluster)),
                 Job(partial(operators.update_alarm, cluster)),
                 Job(partial(address_checks.test_public_addresses, cluster)),
                 Job(check_addresses),
-                Job(partial(check_tcp, cluster)),
+                Job(partial(check_tcp, cluster), polls=lambda: cluster.peers.streams.failures),
                 Job(
                     lambda: cluster.alarms.update(
                         reinstalled.REPLACED,
@@ -173,7 +177,10 @@ class HostsFeature(Feature):
                 ),
                 Job(own_record.republish_if_stale),
                 Job(partial(self.ring_file.save, cluster)),
-                Job(partial(ringkeys.change_if_due, cluster, self.ring_file)),
+                Job(
+                    partial(ringkeys.change_if_due, cluster, self.ring_file),
+                    polls=lambda: cluster.node.authority.expelled,
+                ),
                 Job(partial(operators.drop_former, cluster, self.own_record)),
                 Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
                 Job(partial(leave.take_over, cluster), needs_sync=True),
@@ -195,7 +202,7 @@ class HostsFeature(Feature):
                     ),
                     needs_sync=True,
                 ),
-                Job(expiry.check),
+                Job(expiry.check, polls=lambda: expiry.failed_since),
                 Job(partial(self.mtu_watch.check, cluster)),
             ],
             queries=[
@@ -227,5 +234,8 @@ class HostsFeature(Feature):
         path_watch = PathWatch(cluster)
         yield Hooks(
             on_event={node.RouteChanged: path_watch.route_changed},
-            jobs=[Job(path_watch.check), Job(RelayFirewall(cluster).check)],
+            jobs=[
+                Job(path_watch.check, polls=lambda: cluster.node.routes.topology.needs_tunnel),
+                Job(RelayFirewall(cluster).check, polls=lambda: cluster.node.routes.topology.relays),
+            ],
         )

@@ -27,6 +27,7 @@ DISK = AlarmKind("disk", check="state", fatal=True)
 SHUT = AlarmKind("forward-chain", check="other firewalls")
 UNSENT = AlarmKind("send-errors")
 STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
+QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
 
 
 def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
@@ -96,6 +97,9 @@ async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
         if line != sent and notify(line):
             sent = line
         await trio.sleep_until(wakeups.after(STATUS_S))
+        if line == sent:
+            with trio.move_on_at(wakeups.after(QUIET_STATUS_S)):
+                await cluster.activity.while_quiet()
 
 
 def check_disk(cluster: Cluster) -> None:

@@ -22,7 +22,7 @@ import trio
 from meshd.errors import KernelError
 from meshd.hosts.pathlimits import PathLimits
 from meshd.kernel.firewall import nflog
-from meshd.model import HostId, NetworkId
+from meshd.model import HostId, NetworkId, Service
 from meshd.node import PathChanged, TopologyChanged
 from meshd.plan import clamp, names, tunnel
 from meshd.plan.kerneloptions import MISSING, MissingOptionError
@@ -39,6 +39,7 @@ from meshd.state.pathcheck import Limit, limit_of, relayed_limit
 log = structlog.get_logger("meshd.mtu")
 
 ROUND_S = 5.0  # how often the kernel is asked for learned path MTUs and changed routes, which raise no event
+QUIET_S = 30.0  # the same on a quiet host that has no narrow path, and is told of ICMP errors
 MEASURING_S = 1.0  # the length of a round while a measurement is awaited
 PAUSE_S = 1.0  # the minimum time between rounds in a large cluster, unless an ICMP error arrives
 PEERS_PER_ROUND = 32  # the other peers wait for their turn, so a round costs the same in a large cluster
@@ -48,7 +49,7 @@ class NarrowPaths:
     """Keeps the tunnels' MTUs and the clamping rules in line with the measured paths."""
 
     def __init__(self, cluster: Cluster, served: Served) -> None:
-        self._cluster, self._served = cluster, served
+        self._cluster = cluster
         self._limits = PathLimits(cluster, served)
         self.ruleset = self._limits.ruleset
         self.routes = NarrowRoutes(cluster.settings.vxlan.port)
@@ -64,6 +65,7 @@ class NarrowPaths:
         # Whether this host has sent itself an error about a connection to its own published port. The socket
         # ignores the new path MTU until the kernel drops its cached routes.
         self._stale_sockets = False
+        self._hears_errors = False
         self._ended = False
 
     def path_changed(self, event: PathChanged) -> None:
@@ -91,9 +93,10 @@ class NarrowPaths:
         if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
             self._wake.set()
 
-    def service_changed(self, _: Update) -> None:
-        """Start a round now if a published service has brought a network into use."""
-        if not self._served.published() <= self._used:
+    def service_changed(self, update: Update) -> None:
+        """Start a round now if a published service may bring a network into use."""
+        service = update.body
+        if isinstance(service, Service) and service.published and service.network not in self._used:
             self._wake.set()
 
     async def run(self) -> None:
@@ -111,12 +114,17 @@ class NarrowPaths:
                 self._cluster.alarms.report(error.alarm)
             except KernelError as error:
                 log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
-            awaited = self._learned.keys() - self._mtus.keys()
             earliest = trio.current_time() + PAUSE_S
-            with trio.move_on_at(wakeups.after(MEASURING_S if awaited else ROUND_S)):
+            with trio.move_on_at(wakeups.after(self._round_s())):
                 await self._wake.wait()
             if len(self._cluster.node.paths) > PEERS_PER_ROUND:
                 await self._pause(earliest)
+
+    def _round_s(self) -> float:
+        if self._learned.keys() - self._mtus.keys():
+            return MEASURING_S
+        is_idle = self._hears_errors and not (self._programmed or self._limits.limits)
+        return QUIET_S if is_idle and self._cluster.activity.is_quiet else ROUND_S
 
     async def _pause(self, until: float) -> None:
         """Let path changes accumulate, because each round visits every path. An ICMP error ends the pause."""
@@ -132,6 +140,7 @@ class NarrowPaths:
         except KernelError as error:
             log.warning("ICMP errors are noticed only every few seconds", error=error.what)
             return
+        self._hears_errors = True
         with closing(errors):
             while True:
                 await trio.lowlevel.wait_readable(errors.fileno())

@@ -43,7 +43,10 @@ class KubernetesFeature(Feature):
                 Kind.MEMBER: lambda change: enforcer.host_changed(change.key.id),
                 Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
             },
-            jobs=[Job(enforcer.resume_if_set_up), Job(partial(health.update_alarms, cluster, enforcer))],
+            jobs=[
+                Job(enforcer.resume_if_set_up, polls=cluster.attachments.host_access),
+                Job(partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing),
+            ],
             queries=[QUERY.answered_by(self.verdicts.answer)],
             checks=[partial(health.findings, cluster, cluster.alarms, enforcer)],
         )

@@ -45,7 +45,7 @@ class MonitorFeature(Feature):
         cluster, prober = self.cluster, self.prober
         path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
         yield Hooks(
-            jobs=[Job(self.local_checks.run)],
+            jobs=[Job(self.local_checks.run, polls=lambda: cluster.attachments)],
             on_record=dict.fromkeys(path_records, prober.changed),
             on_event={LinkCut: prober.link_changed, TopologyChanged: prober.topology_changed},
             on_message={PathAsk: cluster.tasks.in_background(prober.answer), PathAnswer: prober.answered},

@@ -3,7 +3,7 @@
 A host sends a probe over the data path (frames.py), and asks by gossip whether it arrived. So each test
 covers one direction, and both hosts learn its result. A question without an answer proves nothing. But if
 failure detection finds that the peer answers only other hosts, all paths to it count as broken. Nothing here
-affects membership.
+affects membership. Under overload, all intervals grow, because tests and their retries would add to the load.
 """
 
 import contextlib
@@ -66,6 +66,7 @@ class Prober:
         # A counter that makes successive tests of a path use different networks.
         self._network_rotation = itertools.count()
         self._testing: set[Path] = set()
+        self._looking_up: set[tuple[HostId, PathAsk]] = set()  # the questions that await the kernel thread
         # The channel on which each running test awaits its answer, keyed by the peer and the test's nonce.
         self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}
         self._outgoing: dict[Path, Outage] = {}
@@ -112,7 +113,11 @@ class Prober:
         async with trio.open_nursery() as nursery:
             while True:
                 self._refresh()
+                if not self._networks:
+                    await self._cluster.activity.while_quiet()
                 await trio.sleep_until(wakeups.after(NEW_AFTER_S if self._schedule.has_new else ROUND_S))
+                if (slowdown := self._cluster.node.slowdown) > 1:
+                    await trio.sleep_until(wakeups.after(ROUND_S * (slowdown - 1)))
                 for path in (*self._schedule.take_round(self._outgoing), *self._schedule.take_new()):
                     if path not in self._testing:
                         self._testing.add(path)
@@ -155,7 +160,7 @@ class Prober:
                 if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
                     return
                 refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
-                with trio.move_on_after(ATTEMPT_S):
+                with trio.move_on_after(ATTEMPT_S * cluster.node.slowdown):
                     await self._ask(path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1))
                     if await answers.receive():
                         self._arrived(path)
@@ -215,7 +220,14 @@ class Prober:
 
     async def answer(self, peer: HostId, ask: PathAsk) -> None:
         """Tell a peer whether its probe has arrived. Stay silent if this host was not watching for probes."""
-        if (arrived := await self._has_arrived(peer, ask)) is not None:
+        if (peer, ask) in self._looking_up:
+            return  # a busy kernel thread must not get more work because the peer repeats its question
+        self._looking_up.add((peer, ask))
+        try:
+            arrived = await self._has_arrived(peer, ask)
+        finally:
+            self._looking_up.remove((peer, ask))
+        if arrived is not None:
             self._cluster.peers.send(peer, [PathAnswer(ask.nonce, arrived)])
 
     async def answer_query(self, request: tuple[HostId, PathAsk]) -> bool | None:
@@ -232,15 +244,19 @@ class Prober:
         network = cluster.networks.get(ask.network)
         if network is None or ask.network not in self._networks.get(Path(peer, is_encrypted(network)), ()):
             return None
-        await trio.sleep(ARRIVAL_S)
         if not was_listening or self.ruleset.error is not None:
             return None
+        probe, asked_at = self.ruleset.key("arrived", frames.source_mac(ask.nonce)), trio.current_time()
         try:
-            seen = await cluster.reconciler.learned(self.ruleset, "arrived")
+            arrived = probe in await cluster.reconciler.learned(self.ruleset, "arrived")
+            if not arrived:  # the question may have overtaken the probe
+                await trio.sleep(ARRIVAL_S)
+                arrived = probe in await cluster.reconciler.learned(self.ruleset, "arrived")
         except KernelError:
             return None
+        if not arrived and trio.current_time() - asked_at > frames.REMEMBERED_S / 2:
+            return None  # the kernel may have forgotten the probe by now
         path = Path(peer, is_encrypted(network))
-        arrived = self.ruleset.key("arrived", frames.source_mac(ask.nonce)) in seen
         if arrived and self._incoming.pop(path, None) is not None:
             # The path from the peer has recovered, so this host's broken outgoing paths may have too.
             self._schedule.retest(self._outgoing)

@@ -201,7 +201,7 @@ class PolicyFeature(Feature):
             jobs=[
                 Job(partial(enforceable.update_alarms, cluster, cluster.alarms, policies)),
                 Job(partial(barrier.update_alarm, cluster.reconciler, cluster.alarms)),
-                Job(recorder.read),
+                Job(recorder.read, polls=lambda: recorder.in_use),
             ],
             queries=[
                 propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
@@ -269,7 +269,7 @@ class PolicyFeature(Feature):
                 Kind.GRANT: grant_changed,
             },
             tasks=[enforcer.start, tracker.run],
-            jobs=[Job(enforcer.maintain)],
+            jobs=[Job(enforcer.maintain, polls=lambda: self.policies.networks)],
         )
 
     def _outside_hooks(self) -> Hooks:
@@ -289,7 +289,7 @@ class PolicyFeature(Feature):
                 **dict.fromkeys((Kind.HOST, Kind.FORGOTTEN), lambda _: tables.hosts_changed()),
             },
             jobs=[
-                Job(rules.expire),
+                Job(rules.expire, polls=lambda: rules.lookups),
                 Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
                 Job(lambda: newrules.update_alarm(cluster, cluster.alarms, self.policies)),
             ],

@@ -66,6 +66,11 @@ class Recorder:
         self._path: Path | None = None  # set once the file has been read
         self._changed, self._saved_at = False, 0.0
 
+    @property
+    def in_use(self) -> bool:
+        """Whether any policy may deny a flow on this host."""
+        return bool(self._policies.networks) or self._other.is_active()
+
     def endpoint_changed(self, change: Change) -> None:
         """Remember an endpoint that has ended, and have its flows read before its addresses are reused."""
         before, after, cluster = change.former, change.body, self._cluster

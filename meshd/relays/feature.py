@@ -31,7 +31,10 @@ class RelaysFeature(Feature):
                 Reloaded: self._reloaded,
             },
             tasks=[self._upkeep.run],
-            jobs=[Job(self._upkeep.report_tunnel), Job(BlockedPort(self.cluster).check)],
+            jobs=[
+                Job(self._upkeep.report_tunnel, polls=lambda: self.cluster.node.routes.topology.needs_tunnel),
+                Job(BlockedPort(self.cluster).check),
+            ],
             rulesets=[self._rules],
         )
 

@@ -44,6 +44,7 @@ from meshd.plan import tunnel
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.view import View
 from meshd.runtime import running
+from meshd.runtime.activity import Activity
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.clock import Clock
 from meshd.runtime.diskwriter import DiskWriter
@@ -116,9 +117,10 @@ class Cluster(LiveTables):
         """The operator's earlier public keys. This host still accepts expulsions signed with them."""
         self.tunnel_key = tunnel_key  # this host's public WireGuard key
         self.kernel = kernel
-        self.hooks = Registry()
         self.events = events
-        self.alarms = Alarms(self.events.publish)
+        self.alarms = Alarms(self._publish_alarm)
+        self.activity = Activity(clock.now, self.alarms)
+        self.hooks = Registry(self.activity.note)
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
         self.lag = Lag()
@@ -300,6 +302,10 @@ class Cluster(LiveTables):
         self.derive(change, self.clock.now())
         self.hooks.index(change)
         self.hooks.on_record(change, sender)
+
+    def _publish_alarm(self, kind: str, **fields: object) -> None:
+        self.activity.note()
+        self.events.publish(kind, **fields)
 
     def _report(self, event: object) -> None:
         if self.tasks.running:

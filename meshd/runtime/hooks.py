@@ -49,6 +49,9 @@ class Job(NamedTuple):
     needs_sync: bool = False  # skip the job until this host's records match its peers'
     # The minimum interval between runs; with 0, the job runs in every housekeeping round.
     every_s: float = 0.0
+    # A quiet daemon (activity.py) runs the job only every 30 seconds, unless this returns a true value. Set
+    # it if the job must promptly notice a deadline, or a change that comes with no record and no event.
+    polls: Callable[[], object] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,9 +107,13 @@ class Hooks:
 
 
 class Registry:
-    """The hooks of all features, in the order in which they were added."""
+    """The hooks of all features, in the order in which they were added.
 
-    def __init__(self) -> None:
+    ``on_activity`` is called for each changed record and each event, except for messages from peers.
+    """
+
+    def __init__(self, on_activity: Callable[[], None] = lambda: None) -> None:
+        self._on_activity = on_activity
         self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
         self._on_record: dict[int, list[Callable[[Update], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
@@ -155,6 +162,7 @@ class Registry:
 
     def on_record(self, change: Change, sender: HostId | None) -> None:
         """Let the features react to a changed record."""
+        self._on_activity()
         update = Update(change.key, change.item, change.before, sender)
         for react in self._on_record[change.key.kind]:
             react(update)
@@ -166,6 +174,8 @@ class Registry:
         if isinstance(event, Received):
             for receive in self._on_message[type(event.message)]:
                 receive(event.peer, event.message)
+        else:
+            self._on_activity()
 
 
 def _extend(handlers: dict[K, list[T]], added: Mapping[K, T]) -> None:

@@ -6,6 +6,8 @@ import trio
 
 from meshd.config import PROBE_PERIOD_S
 
+SHIFT_S = PROBE_PERIOD_S / 2  # the most by which ``after`` moves a deadline
+
 _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
 _ROUNDING_S = 1e-6
 
@@ -21,3 +23,10 @@ def after(seconds: float) -> float:
     phase = _PHASE.get()
     periods = round((trio.current_time() + seconds - phase) / PROBE_PERIOD_S)
     return phase + periods * PROBE_PERIOD_S
+
+
+def within(seconds: float) -> float:
+    """Return the time of the last gossip probe in the next ``seconds``, or their end if they are few."""
+    if 2 * PROBE_PERIOD_S <= seconds < math.inf:
+        return after(seconds - SHIFT_S + _ROUNDING_S)
+    return trio.current_time() + seconds

@@ -11,13 +11,14 @@ import structlog
 import trio
 
 from meshd.errors import ConfigError
+from meshd.runtime import wakeups
 
 log = structlog.get_logger()
 
 # The interval between notifications to systemd, as a fraction of the watchdog period. sd_watchdog_enabled(3)
 # recommends 1/2.
 WATCHDOG_FEED_SHARE = 1 / 4
-WATCHDOG_ROUND_SHARE = 1 / 8  # how often an idle loop reports progress, as a fraction of the watchdog period
+WATCHDOG_ROUND_SHARE = 1 / 6  # how often an idle loop reports progress, as a fraction of the watchdog period
 WATCHDOG_PATIENCE = {  # for each loop: after how many watchdog periods without progress it counts as stalled
     "gossip": 0.5,
     "api": 0.5,
@@ -38,6 +39,10 @@ class Heartbeat:
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
         self.last = 0.0  # when the loop last reported, on trio's clock
+
+    def rest_s(self) -> float:
+        """Return how long an idle loop may sleep now. The sleep ends when the daemon wakes up anyway."""
+        return wakeups.within(self.every_s) - trio.current_time()
 
     def beat(self) -> None:
         """Tell the watchdog that the loop has made progress."""
@@ -92,4 +97,4 @@ class Watchdog:
                     log.error("watchdog notifications stopped: these loops have stalled", loops=stalled)
                 else:
                     log.warning("watchdog notifications resumed")
-            await trio.sleep(self.period_s * WATCHDOG_FEED_SHARE)
+            await trio.sleep_until(wakeups.within(self.period_s * WATCHDOG_FEED_SHARE))

@@ -154,7 +154,7 @@ class ServicesFeature(Feature):
             tasks=[plane.follow, plane.run_cleanup, exchange.run],
             on_leave=[plane.withdraw],
             jobs=[
-                Job(plane.recheck, every_s=RECHECK_S),
+                Job(plane.recheck, every_s=RECHECK_S, polls=lambda: table),
                 Job(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
             ],
             rulesets=plane.balancer.rulesets,
@@ -209,7 +209,7 @@ class ServicesFeature(Feature):
                 Job(declared.apply, every_s=DECLARED_AGAIN_S),
                 Job(projects.review),
                 Job(self.volumes.review),
-                Job(ports.check),
+                Job(ports.check, polls=lambda: ports.in_use),
             ],
             routing=[ports.host_access.routes],
             on_stop=[partial(handover.at_stop, cluster, returns.routes, ports.host_access.routes)],

@@ -388,7 +388,7 @@ class Reconciler:
         if now >= checks.due_at or (transit.limited and now >= checks.not_before and transit.is_outdated()):
             await self._check_firewalls()
             return
-        due = min(due, now + self._loop.every_s, checks.due_at)
+        due = min(due, wakeups.within(self._loop.every_s), checks.due_at)
         if transit.limited:
             due = min(due, wakeups.after(SWITCH_READ_S))
         with trio.move_on_at(due):

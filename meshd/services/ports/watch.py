@@ -38,6 +38,11 @@ class PortWatch:
         self._found: list[Alarm] = []
         services.listeners.append(self._service_changed)
 
+    @property
+    def in_use(self) -> bool:
+        """Whether this host has traffic that ``check`` looks at."""
+        return bool(self._publishing or self._services or self._cluster.attachments.host_access())
+
     def endpoint_changed(self, change: Change) -> None:
         """Follow an endpoint's record."""
         id_, endpoint = change.key.id, self._cluster.endpoints.get(change.key.id)

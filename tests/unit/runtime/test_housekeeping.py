@@ -5,6 +5,7 @@ import itertools
 import msgspec
 import pytest
 import trio
+import trio.testing
 
 from meshd import housekeeping
 from meshd.config import VANISHED_GRACE_S
@@ -12,11 +13,13 @@ from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
-from meshd.hosts.health import blocked_forwarding_alarm
+from meshd.hosts.health import DISK, blocked_forwarding_alarm
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
 from meshd.node.sync_status import ALONE_S
+from meshd.runtime.activity import Activity
 from meshd.runtime.hooks import Job
+from meshd.runtime.reports import DevicesChanged
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.machine import ME, Life, Machine, blue_with_web
@@ -33,7 +36,7 @@ async def test_an_endpoint_that_peers_take_for_void_is_told_anew_but_not_before_
     async with machine.daemon(Life()) as cluster, trio.open_nursery() as nursery:
         await blue_with_web(cluster)
         (web,) = cluster.endpoints
-        nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync)
+        nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync, cluster.activity)
         told = cluster.store.get(Kind.HOST, ME)
         version = told.version._replace(incarnation=told.version.incarnation + 1)
         raised = msgspec.structs.replace(told.body, floor=500)
@@ -63,7 +66,7 @@ async def test_a_host_that_was_set_up_anew_gives_up_the_one_before_once_it_knows
                 Item(kind, before, Version(1, rank, before), body), before, cluster.clock.now()
             )
         cluster.gossip.pump()
-        nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync)
+        nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync, cluster.activity)
         await trio.sleep(ALONE_S / 2)
         assert cluster.forgotten.keys() == set()
         await trio.sleep(ALONE_S)
@@ -152,6 +155,10 @@ async def test_the_hosts_own_device_and_one_without_an_endpoint_are_not_asked_fo
         host.world.time += VANISHED_GRACE_S
 
 
+def busy():
+    return Activity(trio.current_time, ["an alarm"])
+
+
 async def test_a_job_that_fails_is_retried_and_keeps_no_other_job_from_running(nursery, autojump_clock):
     done = []
 
@@ -159,7 +166,9 @@ async def test_a_job_that_fails_is_retried_and_keeps_no_other_job_from_running(n
         done.append("failing")
         raise KernelError("no")
 
-    nursery.start_soon(housekeeping.run, [Job(failing), Job(lambda: done.append("next"))], lambda now: True)
+    nursery.start_soon(
+        housekeeping.run, [Job(failing), Job(lambda: done.append("next"))], lambda now: True, busy()
+    )
     await trio.sleep(11)
     assert done == ["failing", "next"] * 2
 
@@ -170,7 +179,7 @@ async def test_a_job_waits_for_its_interval_and_for_the_peers(nursery, autojump_
         Job(lambda: slow.append(trio.current_time()), every_s=30),
         Job(lambda: synced.append(trio.current_time()), needs_sync=True),
     ]
-    nursery.start_soon(housekeeping.run, jobs, lambda now: now > 57)
+    nursery.start_soon(housekeeping.run, jobs, lambda now: now > 57, busy())
     await trio.sleep(68)
     assert (slow, synced) == ([30, 60], [60, 65])
 
@@ -185,6 +194,42 @@ async def test_only_rounds_that_are_expensive_twice_in_a_row_slow_the_jobs_down(
         cpu[0] += next(costs, 0)
 
     monkeypatch.setattr(housekeeping.time, "process_time", lambda: cpu[0])
-    nursery.start_soon(housekeeping.run, [Job(job)], lambda _: True)
+    nursery.start_soon(housekeeping.run, [Job(job)], lambda _: True, busy())
     await trio.sleep(70)
     assert [later - earlier > 20 for earlier, later in itertools.pairwise(times[:6])] == [False] * 4 + [True]
+
+
+async def test_a_quiet_daemon_runs_only_the_polling_jobs_in_every_round(nursery, autojump_clock, monkeypatch):
+    monkeypatch.setattr(housekeeping.time, "process_time", lambda: 0)
+    plain, unused, polling, activity = [], [], [], Activity(trio.current_time)
+    jobs = [
+        Job(lambda: plain.append(trio.current_time())),
+        Job(lambda: unused.append(trio.current_time()), polls=lambda: False),
+        Job(lambda: polling.append(trio.current_time()), polls=lambda: True),
+    ]
+    nursery.start_soon(housekeeping.run, jobs, lambda _: True, activity)
+    await trio.sleep(92)
+    activity.note()
+    await trio.sleep(10)
+    assert plain == unused == [5, 10, 15, 20, 25, 55, 85, 95, 100]
+    assert polling == [*range(5, 101, 5)]
+
+
+@pytest.mark.parametrize("cause", ["record", "event", "alarm"])
+async def test_a_record_an_event_or_an_alarm_ends_the_quiet(cause):
+    (host,) = World().hosts
+    host.world.time += 60
+    assert host.activity.is_quiet
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.activity.while_quiet)
+        await trio.testing.wait_all_tasks_blocked()
+        assert nursery.child_tasks
+        if cause == "record":
+            await networks.create_network(host, NetworkRequest("blue"))
+        elif cause == "event":
+            host.hooks.on_event(DevicesChanged())
+        else:
+            host.alarms.report(DISK("full"))
+    assert not host.activity.is_quiet
+    host.world.time += 60
+    assert host.activity.is_quiet == (cause != "alarm")

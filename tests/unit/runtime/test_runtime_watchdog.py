@@ -28,6 +28,7 @@ pytestmark = pytest.mark.usefixtures("no_threads")
 
 PERIOD_S = 30.0
 UNIT = Path(__file__).parents[3] / "systemd" / "meshd.service"
+FED_EVERY_S = PERIOD_S * WATCHDOG_FEED_SHARE // 1  # whole probe periods
 
 
 class Fed:
@@ -56,7 +57,7 @@ async def test_one_loop_that_stalls_stops_the_feeding_until_it_goes_round_again(
     nursery.start_soon(watchdog.run, fed)
     await trio.sleep(10 * PERIOD_S)
     gaps = [b - a for a, b in zip(fed.times, fed.times[1:], strict=False)]
-    assert set(gaps) == {PERIOD_S * WATCHDOG_FEED_SHARE}
+    assert set(gaps) == {FED_EVERY_S}
 
     going.remove(stalled)
     stopped = trio.current_time()
@@ -74,7 +75,7 @@ async def test_a_loop_that_nobody_asked_for_is_not_waited_for(autojump_clock, nu
     nursery.start_soon(watchdog.run, fed)
     await trio.sleep(10 * PERIOD_S - 1)
     assert watchdog.stalled(trio.current_time()) == []
-    assert len(fed.times) == 10 / WATCHDOG_FEED_SHARE
+    assert len(fed.times) == 1 + 10 * PERIOD_S // FED_EVERY_S
 
 
 async def test_where_nobody_watches_nothing_is_fed_and_no_loop_is_woken(autojump_clock):
@@ -202,11 +203,11 @@ async def test_a_long_start_is_no_stall_and_a_stall_and_its_end_are_logged_once(
     log = SimpleNamespace(error=lambda _, loops: logged.append(loops), warning=logged.append)
     monkeypatch.setattr("meshd.runtime.watchdog.log", log)
     names = ["gossip", "api", "cni", "docker"]
-    assert {watchdog.loop(name).every_s for name in names} == {3.75}
+    assert {watchdog.loop(name).every_s for name in names} == {5}
     await trio.sleep(100)
     nursery.start_soon(watchdog.run, fed)
     await trio.sleep(40)
     for name in names:
         watchdog.loop(name).beat()
     await trio.sleep(15)
-    assert (fed.times, logged) == ([100, 107.5, 115, 145, 152.5], [names, "watchdog notifications resumed"])
+    assert (fed.times, logged) == ([100, 107, 114, 142, 149], [names, "watchdog notifications resumed"])
