@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from bench_overlay import SUBNET, Site, bridge, build_by_hand, hosts_beside
-from pairs import MESHD, Pair, br_netfilter, processor
+from pairs import MESHD, TRIPS, Pair, br_netfilter, print_ruleset, processor
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
@@ -75,7 +75,6 @@ def routed_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
         other = 1 - number
         own_net, other_net = f"10.98.{number}", f"10.98.{other}"
         own_mac, other_mac = f"02:98:00:00:00:0{number}", f"02:98:00:00:00:0{other}"
-        wires.set_sysctls(host.ns, {"ipv4/ip_forward": "1"})
         commands = [
             (
                 f"link add vx0 address {own_mac} mtu 1450 type vxlan id 1 local {host.address} "
@@ -131,6 +130,7 @@ def main() -> None:
             sys.exit("this benchmark needs br_netfilter: modprobe br_netfilter")
         br_netfilter([lab.lan], on=False)  # a switch, whose work would dilute the ratios
         for node in nodes:
+            wires.set_sysctls(node, {"ipv4/ip_forward": "1"})  # as Kubernetes requires
             add_rules(node, KUBE_PROXY)
         pairs = {
             MESHD: by_meshd(lab),
@@ -139,7 +139,9 @@ def main() -> None:
         }
         for pair in pairs.values():
             stack.callback(pair.close)
-        for kind in ("udp", "tcp"):
+        print_ruleset("meshd's hosts", lab.hosts[0].ns)
+        print_ruleset("the peers' hosts", routed[0].ns)
+        for kind in TRIPS:
             processor(kind, pairs, Path(folder), rounds, to_reach=TO_REACH)
 
 

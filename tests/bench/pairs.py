@@ -18,7 +18,11 @@ SECONDS = 1
 SERVER_PORT = 5201
 TO_REACH = 0.98
 MESHD = "meshd"
-TRIPS = {"udp": ("64 bytes there and back", 1000), "tcp": ("256 KiB there", 60)}
+TRIPS = {
+    "udp": ("UDP, 64 bytes there and back", 1000),
+    "rr": ("TCP, 64 bytes there and back", 1000),
+    "tcp": ("TCP, 256 KiB there", 60),
+}
 
 
 class Pair:
@@ -105,7 +109,7 @@ def processor(
     note: str = "",
     to_reach: float = TO_REACH,
 ) -> None:
-    """Print what trips.c says of the pairs: ``kind`` "udp" or "tcp"."""
+    """Print what trips.c says of the pairs. ``kind`` is a key of TRIPS."""
     if shutil.which("cc") is None:
         print("processor time: needs cc")
         return
@@ -118,7 +122,7 @@ def processor(
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     got = {name: [int(ns) / 1000 for ns in line.split()] for name, line in zip(pairs, lines, strict=True)}
     head = f"{note}: " if note else ""
-    _print(f"{head}processor, {kind.upper()}, {of}", "us", got, less_is_better=True, to_reach=to_reach)
+    _print(f"{head}processor, {of}", "us", got, less_is_better=True, to_reach=to_reach)
 
 
 def _print(
@@ -128,18 +132,27 @@ def _print(
     less_is_better: bool,
     to_reach: float = TO_REACH,
 ) -> None:
-    mesh = got[MESHD]
-    print(f"{what:<44} {MESHD} {statistics.median(mesh):8.2f} {unit}  n={len(mesh)}  to reach: {to_reach}")
-    for name, values in got.items():
-        if name == MESHD:
-            continue
-        ratios = [b / a if less_is_better else a / b for a, b in zip(mesh, values, strict=True)]
-        low, middle, high = statistics.quantiles(ratios, n=4)
-        print(
-            f"    beside {name:<34} {statistics.median(values):8.2f} {unit:<6}  ratio {middle:.3f}"
-            f"  (half of the rounds {low:.3f} to {high:.3f})",
-            flush=True,
-        )
+    """Compare meshd's pair, and each one named "meshd, ...", with the others."""
+    for own in (name for name in got if name.partition(",")[0] == MESHD):
+        mesh = got[own]
+        print(f"{what:<44} {own} {statistics.median(mesh):8.2f} {unit}  n={len(mesh)}  to reach: {to_reach}")
+        for name in (name for name in got if name not in (own, MESHD)):
+            ratios = [b / a if less_is_better else a / b for a, b in zip(mesh, got[name], strict=True)]
+            low, middle, high = statistics.quantiles(ratios, n=4)
+            print(
+                f"    beside {name:<34} {statistics.median(got[name]):8.2f} {unit:<6}  ratio {middle:.3f}"
+                f"  (half of the rounds {low:.3f} to {high:.3f})"
+                + (f"  meshd takes {1 / middle:.2f} times as long" if less_is_better else ""),
+                flush=True,
+            )
+
+
+def print_ruleset(what: str, namespace: str) -> None:
+    """Print the size of a host's nftables ruleset and its tables, to show what a measurement includes."""
+    command = ["ip", "netns", "exec", namespace, "nft", "list", "ruleset"]
+    listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    tables = re.findall(r"^table (\w+ \S+)", listing, re.MULTILINE)
+    print(f"{what}: {len(listing.splitlines())} lines of nftables in {', '.join(tables)}")
 
 
 def br_netfilter(namespaces: Sequence[str], *, on: bool) -> bool:
