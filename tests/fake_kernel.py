@@ -70,6 +70,10 @@ class FakeTransit:
         self.switches[version] = self.switches[version] or 2
         self.repair()
 
+    def disable(self, version):
+        self.switches[version] = 0
+        self.repair()
+
     def is_outdated(self):
         return self.limited != {version for version, value in self.switches.items() if value == 2}
 
@@ -151,6 +155,9 @@ class FakeKernel:
 
     def has_other_cluster(self):
         return False
+
+    def follow_tables(self):
+        pass
 
     def tables_of(self, ruleset):
         return self.tables.setdefault(ruleset.name, FakeTables())

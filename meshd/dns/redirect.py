@@ -42,18 +42,22 @@ _SETS = {
     "alive": SetSpec("inet", ("inet_service",), learned=True, size=4, timeout_s=ALIVE_S, initial=("53",)),
     "resolvers4": SetSpec("inet", ("ipv4_addr",)),
     "resolvers6": SetSpec("inet", ("ipv6_addr",)),
-    "labels4": SetSpec("inet", ("classid",)),
-    "labels6": SetSpec("inet", ("classid",)),
-    "sources4": SetSpec("inet", ("classid",), ("ipv4_addr",)),
-    "sources6": SetSpec("inet", ("classid",), ("ipv6_addr",)),
+    "labels4": SetSpec("inet", ("classid",), optional=True),
+    "labels6": SetSpec("inet", ("classid",), optional=True),
+    "sources4": SetSpec("inet", ("classid",), ("ipv4_addr",), optional=True),
+    "sources6": SetSpec("inet", ("classid",), ("ipv6_addr",), optional=True),
 }
 
 _CHAINS = f"""\
 	chain m_raw {{
 		type filter hook prerouting priority raw + 5; policy accept;
-		udp dport 53 iifname "{BRIDGE}*" udp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_zone
-		udp dport 53 {_OTHER} meta nfproto ipv4 meta priority @m_labels4 udp dport @m_alive goto m_zone
-		udp dport 53 {_OTHER} meta nfproto ipv6 meta priority @m_labels6 udp dport @m_alive goto m_zone
+		udp dport 53 goto m_query
+	}}
+
+	chain m_query {{
+		iifname "{BRIDGE}*" udp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_zone
+		{_OTHER} meta nfproto ipv4 meta priority @m_labels4 udp dport @m_alive goto m_zone
+		{_OTHER} meta nfproto ipv6 meta priority @m_labels6 udp dport @m_alive goto m_zone
 	}}
 
 	chain m_zone {{

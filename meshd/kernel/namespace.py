@@ -124,6 +124,10 @@ class Namespace:
         """
         return self._firewall.read_elements()
 
+    def follow_tables(self) -> None:
+        """Load or remove the nftables rules that depend on a feature's tables. Raises KernelError."""
+        self._firewall.follow_tables()
+
     def tables_of(self, ruleset: Ruleset) -> RulesetTables:
         """Create the manager of a feature's nftables tables. This does not block."""
         return RulesetTables(ruleset, self._firewall)

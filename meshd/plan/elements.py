@@ -1,7 +1,7 @@
 """The sets and maps of meshd's nftables tables, and the encoding of their elements.
 
-Networks, endpoints and published ports add set elements, never rules. So adding one costs the same whether
-there are 10 or 10,000.
+Networks, endpoints and published ports are set elements, and have no rules of their own. So adding one costs
+the same whether there are 10 or 10,000.
 
 Keys and data are stored exactly as the kernel stores them, so a dump can be compared without conversion.
 Fields are in network byte order, and each field of a concatenation is padded to 4 bytes. This module does not
@@ -111,6 +111,7 @@ class SetSpec(NamedTuple):
     timeout_s: int = 0  # in a learned set, how long an element stays after its last update
     counted: bool = False  # in a learned set, each element counts the packets that update it
     initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
+    optional: bool = False  # the kernel has the set and its rules only while they are in use (pruning.py)
 
     @property
     def has_boundaries(self) -> bool:
@@ -118,20 +119,15 @@ class SetSpec(NamedTuple):
         return self.interval and len(self.key) == 1
 
 
-SETS: dict[str, SetSpec] = {
-    "bridges": SetSpec("inet", ("ifname",)),
-    "ways": SetSpec("inet", ("fib saddr oifname",)),
+_OPTIONAL = {
     "internal": SetSpec("inet", ("ifname",)),
-    "same": SetSpec("inet", ("ifname", "ifname")),
     "apart": SetSpec("inet", ("ifname", "ifname")),
     "nodes": SetSpec("inet", ("ifname",)),
     "pod_bridges": SetSpec("inet", ("ifname",)),
     "unmasqueraded": SetSpec("inet", ("ifname",)),
     "selves4": SetSpec("inet", ("ipv4_addr", "ipv4_addr")),
     "selves6": SetSpec("inet", ("ipv6_addr", "ipv6_addr")),
-    "members4": SetSpec("inet", ("ipv4_addr",)),
     "members6": SetSpec("inet", ("ipv6_addr",)),
-    "vnis": SetSpec("inet", ("@th,96,24",)),
     "encrypted": SetSpec("inet", ("@th,96,24",)),
     "publish4": SetSpec("inet", ("ipv4_addr", "inet_proto", "inet_service"), ("ipv4_addr", "inet_service")),
     "publish6": SetSpec("inet", ("ipv6_addr", "inet_proto", "inet_service"), ("ipv6_addr", "inet_service")),
@@ -141,13 +137,9 @@ SETS: dict[str, SetSpec] = {
     "routed6": SetSpec("inet", ("ipv6_addr",)),
     "open4": SetSpec("inet", ("ipv4_addr", "inet_proto", "inet_service")),
     "open6": SetSpec("inet", ("ipv6_addr", "inet_proto", "inet_service")),
-    "ports": SetSpec("bridge", ("ifname",)),
     "own": SetSpec("bridge", ("ifname",)),
     "loops": SetSpec("bridge", ("ifname", "ifname")),
-    "macs": SetSpec("bridge", ("ifname", "ether_addr")),
-    "ips4": SetSpec("bridge", ("ifname", "@ll,48,64", "@nh,96,32")),
     "ips6": SetSpec("bridge", ("ifname", "@ll,48,64", "@nh,64,128")),
-    "targets4": SetSpec("bridge", ("ifname", "ipv4_addr")),
     "targets6": SetSpec("bridge", ("ifname", "@th,64,128")),
     "forwarding": SetSpec("bridge", ("ifname", "ether_addr")),
     "advertising": SetSpec("bridge", ("ifname",)),
@@ -155,8 +147,22 @@ SETS: dict[str, SetSpec] = {
     "scopes": SetSpec("bridge", ("ifname",), ("mark",)),
     "claimed": SetSpec("bridge", ("mark", "@nh,64,128"), learned=True),
     "claimants": SetSpec("bridge", ("mark", "ether_addr", "@nh,64,128"), learned=True),
+    "claim_rates": SetSpec("bridge", ("ether_addr",), learned=True, timeout_s=3 * 3600),
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
+}
+
+SETS: dict[str, SetSpec] = {
+    "bridges": SetSpec("inet", ("ifname",)),
+    "ways": SetSpec("inet", ("fib saddr oifname",)),
+    "same": SetSpec("inet", ("ifname", "ifname")),
+    "members4": SetSpec("inet", ("ipv4_addr",)),
+    "vnis": SetSpec("inet", ("@th,96,24",)),
+    "ports": SetSpec("bridge", ("ifname",)),
+    "macs": SetSpec("bridge", ("ifname", "ether_addr")),
+    "ips4": SetSpec("bridge", ("ifname", "@ll,48,64", "@nh,96,32")),
+    "targets4": SetSpec("bridge", ("ifname", "ipv4_addr")),
+    **{name: spec._replace(optional=True) for name, spec in _OPTIONAL.items()},
 }
 """The nftables sets and maps that the rules in firewall.py and linklocal.py use.
 

@@ -1,7 +1,8 @@
 """The rules of the nftables tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd``.
 
-With a non-default VXLAN port, the tables have other names (names.table). The rules never change: networks,
-endpoints, members and published ports are set elements (elements.py).
+With a non-default VXLAN port, the tables have other names (names.table). The text is constant: networks,
+endpoints, members and published ports are set elements (elements.py). A host loads only the rules in use
+(pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts without an isolation.
 
 Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted below. The reasons, by chain:
 
@@ -164,7 +165,7 @@ _INET = """\
 		iifname @m_internal drop
 		oifname @m_internal drop
 		oifname @m_bridges goto m_inward
-		meta mark & SENDER_BITS != 0x00000000 oifname != "BRIDGES*" UNMARK
+		meta mark & SENDER_BITS != 0x00000000 oifname != "BRIDGES*" UNMARK # with POLICY
 		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
 		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
 	}
@@ -199,7 +200,7 @@ _INET = """\
 	}
 
 	chain m_containers {
-		UNMARK
+		UNMARK # with POLICY
 		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
 		iifname @m_internal goto m_closed
 		ip daddr NAME_SERVER4 goto m_closed
@@ -220,7 +221,7 @@ _INET = """\
 	}
 
 	chain m_vxlan {
-		meta mark & VOUCHING_BITS != 0x00000000 @th,96,24 @m_vnis UNVOUCH
+		meta mark & VOUCHING_BITS != 0x00000000 @th,96,24 @m_vnis UNVOUCH # with POLICY
 		iif "lo" meta priority PATH_PROBE accept
 		iif "lo" goto m_stranger
 		ip saddr @m_members4 accept
@@ -236,13 +237,13 @@ _INET = """\
 
 	chain m_prerouting {
 		type nat hook prerouting priority dstnat - 1; policy accept;
-		fib daddr type local jump m_published
+		fib daddr type local jump m_published # with PUBLISHED
 	}
 
 	chain m_uplink {
 		type filter hook prerouting priority 200; policy accept;
-		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch
-		ct status dnat goto m_translated
+		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch # with POLICY
+		ct status dnat goto m_translated # with UPLINKS
 	}
 
 	chain m_translated {
@@ -255,8 +256,8 @@ ip6 saddr set ct original ip6 daddr
 
 	chain m_uplink_errors {
 		type filter hook output priority -110; policy accept;
-		meta mark & SENDER_BITS != 0x00000000 udp dport VXLAN_PORT @th,96,24 @m_vnis UNMARK
-		ct state related ct direction original ct label UPLINK_LABEL goto m_from_client
+		meta mark & SENDER_BITS != 0x00000000 udp dport VXLAN_PORT @th,96,24 @m_vnis UNMARK # with POLICY
+		ct state related ct direction original ct label UPLINK_LABEL goto m_from_client # with UPLINKS
 	}
 
 	chain m_from_client {
@@ -266,7 +267,7 @@ ip6 saddr set ct original ip6 daddr
 
 	chain m_output {
 		type nat hook output priority -101; policy accept;
-		fib daddr type local jump m_published
+		fib daddr type local jump m_published # with PUBLISHED
 	}
 
 	chain m_published {
@@ -343,7 +344,7 @@ packets skip it.
 _BRIDGE = """\
 	chain m_prerouting {
 		type filter hook prerouting priority filter; policy accept;
-		ether type ip6 iifname "VXLANS*" goto m_remote_ip6
+		ether type ip6 iifname "VXLANS*" goto m_remote_ip6 # with @m_scopes
 		iifname != "PORTS*" accept
 		iifname . @ll,48,64 . @nh,96,32 @m_ips4 goto m_container_ip
 		iifname . @ll,48,64 . @nh,64,128 @m_ips6 goto m_container_ip6
@@ -449,6 +450,9 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "CLOSED_UDP": _ports({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
         "CLOSED_TCP": _ports({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
         "VXLAN_PORT": str(vxlan_port),
+        "POLICY": "inet _policy, inet _podpolicy, inet _kubeproxy",
+        "UPLINKS": "inet _uplinks, @m_selves4, @m_selves6",
+        "PUBLISHED": "@m_publish4, @m_publish6, @m_everywhere4, @m_everywhere6",
         "BRIDGES": names.BRIDGE,
         "UPLINK_LABEL": str(UPLINK_LABEL),
         "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",

@@ -20,13 +20,6 @@ from meshd.plan import names
 from meshd.plan.elements import Element, Elements, data, device, element, key_fields
 
 RULES = """\
-	set m_claim_rates {
-		type ether_addr
-		size 65536
-		flags dynamic,timeout
-		timeout 3h
-	}
-
 	chain m_chosen_source {
 		@nh,152,16 != 0xfffe meta mark set iifname map @m_scopes goto m_claim
 		drop

@@ -57,7 +57,7 @@ _PACKET = """
 		[4] ip frag-off & 0x1fff != 0 return
 		[6] frag frag-off != 0 return
 		meta l4proto tcp goto m_tcp_$way
-		[in] meta mark & $vouched != 0 return
+		[in] meta mark & $vouched != 0 return # with inet _kubeproxy
 		ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 return
 		meta l4proto != { udp, sctp } goto m_portless_$way
 		meta l4proto sctp $any_flow @m_others_$way$v update @m_others_$way$v { $any_flow } return

@@ -34,7 +34,7 @@ class ForwardingManager:
         # The IP versions for which forwarding has been turned on, if it was off. That is done only once, so
         # that the operator can turn it off. An alarm then says so.
         self._enabled: set[int] = set()
-        self._for_networks: set[int] = set()  # the IP versions that a network has needed since the start
+        self._for_networks: set[int] = set()  # the IP versions that a network on this host has needed
         self._reports: deque[object] = deque()
         self.failed = False  # whether the last attempt to read or write the rules failed
         self.blocked: dict[Named, KernelError] = {}  # the forward chains that meshd could not open, and why
@@ -47,9 +47,7 @@ class ForwardingManager:
         relay_device = names.tunnel(view.me) if view.me in view.topology.relays else ""
         self._transit.relay_device = self._openings.relay_device = relay_device
         if len(self._for_networks) < 2:
-            self._for_networks |= {
-                6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets
-            }
+            self._for_networks |= _versions(networks)
         if self.relay_device and not relay_device and 6 not in self._for_networks:
             self._enabled.discard(6)
             with self._logging_errors():
@@ -64,6 +62,18 @@ class ForwardingManager:
         if (in_use, view.open_forward, relay_device) != (self._in_use, self._may_open, self.relay_device):
             self._in_use, self._may_open, self.relay_device = in_use, view.open_forward, relay_device
             self.repair()
+
+    def keep_only(self, networks: Iterable[Network]) -> None:
+        """Turn off the forwarding that meshd has turned on, for IP versions that none of ``networks`` has.
+
+        Pass the cluster's networks, not just this host's. A change of the switch resets settings of all
+        interfaces, so it should not follow containers that come and go.
+        """
+        for version in self._transit.limited - _versions(networks) - ({6} if self.relay_device else set()):
+            self._for_networks.discard(version)
+            self._enabled.discard(version)
+            with self._logging_errors():
+                self._transit.disable(version)
 
     def repair(self) -> list[Named]:
         """Follow other programs' changes, and return the rules that one of them had removed."""
@@ -121,3 +131,7 @@ class ForwardingManager:
             for chain, kind in edits
             if kind != "restored"
         ]
+
+
+def _versions(networks: Iterable[Network]) -> set[int]:
+    return {6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets}

@@ -39,6 +39,7 @@ KERNEL_DEPENDENT = (
     "tests/kernel/devices/test_kernel_links.py",
     "tests/kernel/devices/test_kernel_supported.py",
     "tests/kernel/firewall/test_kernel_nameserver.py",
+    "tests/kernel/firewall/test_kernel_pruning.py",
     "tests/kernel/firewall/test_kernel_rulesets.py",
     "tests/kernel/firewall/test_kernel_saved_ruleset.py",
     "tests/kernel/host/test_kernel_lanaddresses.py::test_only_an_advertisement_from_the_lan_itself_silences_the_holder",

@@ -10,13 +10,19 @@ the listing still has that hash, the rules are unchanged. The hash excludes hand
 elements; elements are compared individually. An extension (plan/rulesets.py) is not part of the text. Another
 empty chain has its hash.
 
+The kernel gets only the parts of the text that are in use (plan/pruning.py). If that is not all of it, the
+seal has a third hash, of those parts. A set's rules are loaded before its first element and removed after its
+last, each time in one transaction that leaves the other sets in place. So no packet's verdict depends on it.
+
 The tables are read again only when the kernel's transaction counter shows a change by another program.
 """
 
+import contextlib
 import errno
 import hashlib
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -26,7 +32,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nftforms, nfttool
 from meshd.kernel.firewall.nftsocket import NftSocket
 from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan import kerneloptions, names
+from meshd.plan import kerneloptions, names, pruning
 from meshd.plan.elements import (
     PREFIX,
     PROTOCOLS,
@@ -50,7 +56,7 @@ That happens if another program modified the tables, or another version of meshd
 while tables from this cluster's former VXLAN port exist, so that the reconciler replaces those too.
 """
 
-_SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
+_SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
 _EXTENDED = PREFIX + "extended_"
 # The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
 _VARYING = ("handle", "elem", "count")
@@ -95,6 +101,12 @@ class Firewall:
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
+        self._pruner = pruning.Pruner(sets)
+        self._parts = ""  # the end of the seal's name, which identifies the loaded parts of the text
+        self._pruned_for: frozenset[str] | None = None  # the conditions that those parts suit, if known
+        self._sizes: Counter[str] = Counter()  # the number of ``elements`` in each set
+        self._tables: list[str] | None = None  # the existing tables, as conditions; None until they are read
+        self._siblings: dict[str, Firewall] = {}
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
         self.forms: Sequence[str] = ()  # the texts between which the tables can change in place (nftforms.py)
         self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
@@ -117,7 +129,8 @@ class Firewall:
         run time survive when the tables are replaced. And a change to set elements is always a single
         transaction, however large it is.
         """
-        return Firewall(self._own_events, f"{self.table}_{name}", sets, self.socket)
+        self._siblings[name] = Firewall(self._own_events, f"{self.table}_{name}", sets, self.socket)
+        return self._siblings[name]
 
     def close(self) -> None:
         """Close the socket."""
@@ -159,6 +172,7 @@ class Firewall:
             if self._text:
                 self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
             self._text, self.elements = texts[seal[0]], held
+            self._parts, self._pruned_for, self._sizes = seal[2], None, _sizes(held)
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
                 self._commit({}, self._declared_in(self._text, self.initial_elements(lambda _: {})))
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
@@ -240,7 +254,14 @@ class Firewall:
         gone = {key: b"" for key in deletes if key in have}
         gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
         new = {key: data for key, data in puts.items() if have.get(key) != data}
-        refused = self._commit(gone, new)
+        self._sizes += _sizes(new)
+        try:
+            self._load_needed_parts()
+        except KernelError as error:
+            refused = [error]
+        else:
+            refused = self._commit(gone, new)
+        self._sizes -= _sizes(gone)
         for key in gone:
             del have[key]
         have.update(new)
@@ -251,6 +272,56 @@ class Firewall:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
             self._replace(self._text, have)
+        elif gone:
+            with contextlib.suppress(KernelError):  # unused rules do no harm until the next comparison
+                self._load_needed_parts()
+
+    def follow_tables(self) -> None:
+        """Load or remove the rules that depend on other tables, here and in siblings. Raises KernelError."""
+        for firewall in (self, *self._siblings.values()):
+            firewall._tables = None
+            firewall._load_needed_parts()
+
+    def _load_needed_parts(self) -> None:
+        """Bring the loaded parts of the text up to date, and keep all set elements. Raises KernelError."""
+        text = self._text
+        if not (text and self._pruner.conditions(text)):
+            return
+        holding = self._holding(text, self._sizes)
+        if holding == self._pruned_for:
+            return
+        needed, parts = self._pruned(text, holding)
+        if parts != self._parts:
+            self._check_seal()
+            epoch, self._epoch = self._epoch, None
+            self.socket.run(nftforms.clearing(self.table, self._objects, needed, ()) + needed)
+            self._parts, self._pruned_for = parts, holding
+            self._seal(text, self._families())
+            self._epoch = epoch
+        self._pruned_for = holding
+
+    def _check_seal(self) -> None:
+        """Raise KernelError if another program has changed the rules. A new seal would hide that."""
+        if self.is_untouched():
+            return
+        handles = self._handles
+        listing, seal = self._listing(self._families())
+        handles, self._handles = self._handles, handles  # ``current`` has yet to notice new ones
+        if seal != (_hash(self._adapted(self._text)), listing, self._parts) or handles != self._handles:
+            raise KernelError(f"another program has changed the table {self.table}", errno=errno.ESTALE)
+
+    def _holding(self, text: str, filled: Iterable[str]) -> frozenset[str]:
+        """Return the conditions of ``text`` that hold while the sets ``filled`` have elements."""
+        conditions = self._pruner.conditions(text)
+        if self._tables is None and any(not each.startswith("@") for each in conditions):
+            main = self.table.partition("_")[0]
+            self._tables = [f"{family} {name.removeprefix(main)}" for name, family in self.socket.tables()]
+        return conditions & {*map(pruning.filled, filled), *(self._tables or ())}
+
+    def _pruned(self, text: str, holding: frozenset[str]) -> tuple[str, str]:
+        """Return the needed parts of ``text`` for this kernel, and the ending for their seal's name."""
+        needed = self._pruner.prune(text, holding)
+        return self._adapted(needed), "" if needed == text else f"_{_hash(needed)}"
 
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
         table, sets = self.table, self._sets
@@ -293,13 +364,13 @@ class Firewall:
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)
-        self._text, self.elements, self._epoch = text, elements, epoch
+        self._text, self.elements, self._sizes, self._epoch = text, elements, _sizes(elements), epoch
 
     def _seal(self, text: str, families: list[str]) -> None:
         listing, old = self._listing(families)
         chain = f"chain {families[0]} {self.table}"
-        former = f"{PREFIX}seal_{old[0]}_{old[1]}" if old else ""
-        name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}"
+        former = f"{PREFIX}seal_{old[0]}_{old[1]}{old[2]}" if old else ""
+        name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}{self._parts}"
         self.socket.run((f"delete {chain} {former}\n" if old else "") + f"add {chain} {name}\n")
         self._objects = [each for each in self._objects if each.name != former]
         self._objects.append(nftforms.Object("chain", families[0], name))
@@ -315,13 +386,18 @@ class Firewall:
     def _load(self, clear: str, text: str, elements: Elements) -> None:
         """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
         extension = self._extension_script() if text and self.extension else ""
+        self._tables = None
+        holding = self._holding(text, _sizes(elements))
+        needed, parts = self._pruned(text, holding)
         try:
-            self.socket.run(clear + script(self._adapted(text), elements, self.table, self._sets) + extension)
+            self.socket.run(clear + script(needed, elements, self.table, self._sets) + extension)
         except KernelError as error:
             if not self.socket.options.explain(error, text):
                 raise
             kerneloptions.check(self._adapted(text), self.socket.options.missing)
             self._load(clear, text, elements)
+        else:
+            self._parts, self._pruned_for = parts, holding
 
     def _rewrite_wrong_sets(self, elements: Elements) -> None:
         """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""
@@ -378,13 +454,13 @@ class Firewall:
         found = [family for name, family in self.socket.tables() if name == self.table]
         return sorted(found, key=lambda family: (family != "inet", family))
 
-    def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return a hash of nft's current listing of our tables, and the two hashes stored at their creation.
+    def _listing(self, families: list[str]) -> tuple[str, tuple[str, ...] | None]:
+        """Return a hash of nft's current listing of our tables, and the hashes stored at their creation.
 
-        The stored hashes are in the name of an empty chain. One is of the ruleset text, and the other of the
-        original listing. If that chain is missing, None is returned in place of the pair.
+        The stored hashes are in the name of an empty chain. They are of the ruleset text, of the original
+        listing and of the loaded parts. If that chain is missing, None is returned in their place.
         """
-        seal: tuple[str, str] | None = None
+        seal: tuple[str, ...] | None = None
         kept: list[Any] = []
         self._handles, self._extended, self._objects = [], "", []
         for family in families:
@@ -396,13 +472,13 @@ class Firewall:
             for item in items:
                 ((kind, value),) = item.items()
                 self._handles += [value["handle"]] if kind == "table" else []
-                if self.forms and kind in nftforms.KINDS:
+                if kind in nftforms.KINDS:
                     self._objects.append(nftforms.Object(kind, family, value["name"]))
                 if kind == "chain" and value["name"].startswith(_EXTENDED):
                     self._extended = value["name"]
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
                 if match and seal is None:
-                    seal = (match[1], match[2])
+                    seal = match.groups()
                 elif kind != "metainfo":
                     kept.append((kind, {key: value[key] for key in value if key not in _VARYING}))
         return _hash(json.dumps(kept, sort_keys=True)), seal
@@ -427,6 +503,10 @@ class Firewall:
             if chunks := self.socket.dump(request, {errno.ENOENT}):
                 return chunks
         return []
+
+
+def _sizes(elements: Iterable[Element]) -> Counter[str]:
+    return Counter(element.set for element in elements)
 
 
 def _hash(text: str) -> str:

@@ -24,8 +24,8 @@ FOR_MESHD = 2
 _NFPROTO = {4: 2, 6: 10}
 _SETS = {
     "families": SetSpec("inet", ("nf_proto",)),
-    "internal": SetSpec("inet", ("ifname",)),
-    "lookalikes": SetSpec("inet", ("ifname",)),
+    "internal": SetSpec("inet", ("ifname",), optional=True),
+    "lookalikes": SetSpec("inet", ("ifname",), optional=True),
     "routers": SetSpec("inet", ("nf_proto", "ifname")),  # devices that forward by a setting of their own
     "bridged": SetSpec("inet", ("ifname", "ifname"), learned=True, timeout_s=60),
 }

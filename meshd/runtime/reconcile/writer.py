@@ -4,6 +4,7 @@ plan/changes/kernelcache.py computes the kernel operations (ops), and kernel/nam
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +16,7 @@ from meshd.model import EndpointId, NetworkId
 from meshd.plan.barrier import Slot
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import ROUTE, Named
-from meshd.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, expand_bulk
+from meshd.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, SetFirewall, expand_bulk
 from meshd.plan.changes.routing import Wanted
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import BRIDGED_DRIVERS, desired_parts
@@ -142,6 +143,8 @@ class KernelWriter:
             changed = {**dict.fromkeys(networks, frozenset[EndpointId]()), **batch.endpoints}
             self._bypass.after_changes(self._written(view), changed)
         self._enable_forwarding(view, networks | batch.endpoints.keys())
+        if (batch.networks or batch.everything) and desired.deletions:
+            self._disable_forwarding(view)
         self._publish()
 
     def repair_entries(self, entries: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[Op], bool]:
@@ -203,8 +206,12 @@ class KernelWriter:
             self._bypass.after_comparison(self._written(view))
         result.cut_off = [name for name in unrecorded if name not in links]
         self._enable_forwarding(view, view.networks.keys())
+        if deletions:
+            self._disable_forwarding(view)
         self.repair_firewalls(now)
         result.repaired = [op for op in repairs if op not in cache.failed]
+        if not any(isinstance(op, SetFirewall) for op in cache.failed):
+            self._namespace.follow_tables()
 
     def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Write the features' set elements, after lifting the policy barrier where an isolation ends."""
@@ -213,6 +220,9 @@ class KernelWriter:
         for _, changes in elements:
             self._barrier.lift(changes, self._cache.have.links)
         self._rulesets.write(elements)
+        if elements:
+            with suppress(KernelError):  # the next comparison tries again, and reports a failure
+                self._namespace.follow_tables()
 
     def _apply_with_tunnel(
         self,
@@ -249,6 +259,12 @@ class KernelWriter:
         here = (view.networks[id_] for id_ in self._cache.networks() & changed if id_ in view.networks)
         bridged = (network for network in here if network.driver in BRIDGED_DRIVERS)
         self._forwarding.follow(view, bridged, in_use=bool(self._cache.have.firewall))
+
+    def _disable_forwarding(self, view: View) -> None:
+        """Stop forwarding the IP versions that no network has, unless a network's record is missing."""
+        if view.enable_forwarding and not any(part.unknown for part in self._cache.desired.parts.values()):
+            bridged = (network for network in view.networks.values() if network.driver in BRIDGED_DRIVERS)
+            self._forwarding.keep_only(bridged)
 
     def exempt_port(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""

@@ -28,6 +28,7 @@ MEMBERS = member_elements([FIRST, SECOND])
 PORT = element("everywhere4", b"\x06", (8080).to_bytes(2, "big"))
 LEADS = bytes((10, 1, 0, 2)) + (80).to_bytes(2, "big") + bytes(2)
 ELEMENTS = {**MEMBERS, PORT: LEADS}
+OTHER_PORT = {element("everywhere4", b"\x06", b"\x00\x51"): LEADS[:4] + bytes(4)}  # keeps PORT's rules loaded
 
 
 @pytest.fixture
@@ -63,8 +64,9 @@ def test_the_tables_are_set_replaced_and_deleted(host):
         host.call(firewall.set, text, elements)
         assert host.call(firewall.current) == (text, elements)
         assert host.call(restarted(host).current, text) == (text, elements)
-        assert ("tcp . 8080 : 10.1.0.2 . 80" in listed(host, "everywhere4")) == (text is TEXT)
-        assert host.run("nft", "list", "table", "inet", "meshd").stdout.count("seal_") == 1
+        table = host.run("nft", "list", "table", "inet", "meshd").stdout
+        assert ("tcp . 8080 : 10.1.0.2 . 80" in table) == (text is TEXT)
+        assert table.count("seal_") == 1
     host.call(firewall.set, "")
     assert host.call(firewall.current) == ("", {})
     assert host.run("nft", "list", "tables").stdout == ""
@@ -181,14 +183,14 @@ def test_a_flushed_ruleset_shows_as_no_table(host):
 
 
 def test_elements_are_added_changed_and_deleted_without_nft(host, monkeypatch):
-    host.call(host.firewall.set, TEXT, MEMBERS)
+    host.call(host.firewall.set, TEXT, MEMBERS | OTHER_PORT)
     monkeypatch.setattr(shutil, "which", lambda *_, **__: None)
     steps = [
         ({PORT: LEADS, **member_elements([THIRD])}, {}, ["192.0.2.3", "10.1.0.2 . 80"]),
         ({PORT: LEADS[:3] + b"\x09" + LEADS[4:]}, {}, ["192.0.2.3", "10.1.0.9 . 80"]),
         ({}, {PORT: b"", **member_elements([FIRST])}, ["192.0.2.3"]),
     ]
-    want = dict(MEMBERS)
+    want = MEMBERS | OTHER_PORT
     for puts, deletes, seen in steps:
         host.call(host.firewall.change, puts, deletes)
         want = {key: data for key, data in {**want, **puts}.items() if key not in deletes}
@@ -247,9 +249,8 @@ def test_one_more_element_is_the_same_messages_at_10_and_at_10_000(host):
 
     told = []
     for many in (10, 10_000):
-        host.call(
-            host.firewall.set, TEXT, member_elements(struct.pack(">I", 0x0A000000 + n) for n in range(many))
-        )
+        members = member_elements(struct.pack(">I", 0x0A000000 + n) for n in range(many - 1))
+        host.call(host.firewall.set, TEXT, members | OTHER_PORT)
         with host.call(listen) as sock:
             host.call(host.firewall.change, {PORT: LEADS}, {})
             host.call(host.firewall.change, {}, {PORT: b""})
@@ -318,14 +319,14 @@ def test_without_nft_the_error_says_so_and_reading_still_works(host, monkeypatch
 
 def test_elements_go_through_the_applier_in_one_transaction_a_run(host):
     with host.call(Namespace) as kernel:
-        host.call(kernel.apply, [SetFirewall(TEXT, tuple(MEMBERS.items()))])
+        host.call(kernel.apply, [SetFirewall(TEXT, tuple((MEMBERS | OTHER_PORT).items()))])
         third = element("members4", THIRD)
         before = host.call(kernel._firewall.socket.generation)
         todo = [PutElement(third, b""), PutElement(PORT, LEADS), DelElement(element("members4", FIRST))]
         assert host.call(kernel.apply, todo) == []
         assert host.call(kernel._firewall.socket.generation) - before == 2
         found = host.call(kernel.dump, "0badcafe", TEXT).ours
-        assert found.elements == {PORT: LEADS, third: b"", element("members4", SECOND): b""}
+        assert found.elements == {PORT: LEADS, third: b"", element("members4", SECOND): b""} | OTHER_PORT
 
 
 def test_elements_are_one_send_as_long_as_nobody_else_commits_and_else_are_read_again(host, monkeypatch):

@@ -166,9 +166,21 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
 @pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
 def test_elements_that_rules_add_are_no_change_of_the_rules(netns, start, monkeypatch, release):
     nfts.use(monkeypatch, release)
-    netns.call(start().set, TEXT, {})
+    netns.call(start().set, TEXT, examples(SETS))
     netns.run("nft", "add element bridge meshd m_claim_rates { 02:00:00:00:00:01 }")
-    assert netns.call(start().current, TEXT) == (TEXT, {})
+    assert netns.call(start().current, TEXT) == (TEXT, examples(SETS))
+
+
+@pytest.mark.parametrize("release", each_of(*zip(RELEASES)))
+def test_unused_rules_are_loaded_and_removed_without_recreating_tables(netns, start, monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    firewall = start()
+    netns.call(firewall.set, TEXT, {})
+    tables = netns.json("nft", "-j", "list", "tables")
+    netns.call(firewall.change, examples(SETS), {})
+    netns.call(firewall.change, {}, examples(SETS))
+    assert "m_publish4" not in netns.run("nft", "list", "ruleset").stdout
+    assert netns.json("nft", "-j", "list", "tables") == tables  # with their handles
 
 
 FAULTS = {

@@ -233,7 +233,7 @@ def test_nft_lists_the_rules_as_they_were_written():
     listed = in_a_namespace("nft -f -", "nft list ruleset", stdin=table())
 
     def words(text):  # nft orders what is between braces as it likes
-        return sorted(re.sub(r"[\s,]+", " ", text).split())
+        return sorted(re.sub(r"[\s,]+|#.*|(timeout|gc-interval) \d\w+", " ", text).split())
 
     assert words(listed.stdout) == words(table())
 

@@ -8,6 +8,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.openings import Edit
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
+from tests.plan_world import BRIDGE, LAN
 from tests.support.reconciling import FORWARD_CHAIN, Rig
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -51,6 +52,25 @@ async def test_a_daemon_that_exits_keeps_forwarding_only_for_endpoints(rig, nurs
     await rig.reconciler.settled()
     await rig.reconciler.release_forwarding()
     assert not rig.kernel.transit.limited
+
+
+async def test_forwarding_ends_with_the_last_network_and_returns_with_the_next(rig, nursery, autojump_clock):
+    async def switch():
+        rig.reconciler.changed()
+        await rig.reconciler.settled()
+        return rig.kernel.transit.switches[4]
+
+    await start(rig, nursery)
+    networks = dict(rig.world.networks)
+    rig.world.networks.clear()
+    assert await switch() == 2  # a container still runs on the network whose record is missing
+    rig.world.networks.update(networks)
+    rig.world.release("web")
+    assert await switch() == 2
+    rig.world.networks.clear()
+    assert await switch() == 0
+    rig.world.networks[LAN] = BRIDGE
+    assert await switch() == 2
 
 
 async def test_the_settings_keep_meshd_out(rig, nursery, autojump_clock):
