@@ -51,7 +51,7 @@ _SETS = {
 _CHAINS = f"""\
 	chain m_raw {{
 		type filter hook prerouting priority raw + 5; policy accept;
-		udp dport 53 goto m_query
+		th dport 53 goto m_query
 	}}
 
 	chain m_query {{

@@ -57,6 +57,8 @@ RULES = f"""\
 	chain m_entering {{
 		meta mark & {VOUCHING_BITS:#010x} != 0x00000000 oifname @m_bridges jump m_unvouch # with POLICY
 		ct status snat ct label {CLIENT_LABEL} goto m_masqueraded
+		ip ttl != {OWN_CALL_TTL} iifname != "{names.BRIDGE}*" @th,104,8 != 0x4 accept comment "no RST"
+		ip6 hoplimit != {OWN_CALL_TTL} iifname != "{names.BRIDGE}*" @th,104,8 != 0x4 accept comment "no RST"
 		ip ttl {OWN_CALL_TTL} goto m_no_own_call
 		ip6 hoplimit {OWN_CALL_TTL} goto m_no_own_call
 	}}

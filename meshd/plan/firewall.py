@@ -89,6 +89,11 @@ a chain takes 0.1 us), so a device name's prefix is tested before the set of nam
 EtherType are loaded together (elements.py). VXLAN packets go through conntrack like all others. Skipping it
 would make a round trip 1 % faster, but a host firewall that accepts UDP 4789 only in state NEW would then
 drop the overlay's traffic.
+
+The kernel reads raw fields (``@nh``, ``@th``) inline, whereas a named field first needs a call that tests the
+protocol. So chains ``loopback`` and ``entering`` have a raw rule that accepts the packets for which no later
+rule would do anything else. A new rule there or in ``leaving`` must take that shortcut into account.
+Never test two adjacent fields with ``!=`` in one rule: nft 1.0.6 merges them into a single, weaker test.
 """
 
 import functools
@@ -142,12 +147,13 @@ _INET = """\
 	chain m_raw {
 		type filter hook prerouting priority raw; policy accept;
 		iifname "BRIDGES*" goto m_loopback
-		iif "lo" accept
 		udp dport VXLAN_PORT accept
+		iif "lo" accept
 		fib saddr oifname @m_ways drop
 	}
 
 	chain m_loopback {
+		@nh,96,8 != 0x7f @nh,128,8 != 0x7f accept comment "no address in 127.0.0.0/8"
 		ip daddr 127.0.0.0/8 iifname @m_bridges drop
 		ip saddr 127.0.0.0/8 iifname @m_bridges drop
 	}
