@@ -342,7 +342,8 @@ def test_the_unit_gives_an_internal_network_names_and_is_missed_when_it_stops(la
         wait_for("the alarm", lambda: bool(advice()), DOCKER_S)
         first.sh(*advice())
         wait_for("the name", found, UNIT_S)
-        wait_for("all is well", lambda: "all is well" in first.sh("meshctl status", check=False), UNIT_S)
+        # Another alarm remains, because the container changed its address while the unit was down.
+        wait_for("the end of the alarm", lambda: not advice(), UNIT_S)
     finally:
         for host in lan.hosts:
             host.sh("docker rm -f worker store; meshctl docker rm sealed", check=False)
