@@ -116,6 +116,7 @@ class Firewall:
         ] = []  # of our tables, as last listed; a table that is created anew has another
         # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
         self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
+        self._unrestored: Elements = {}  # those of them whose sets a reloaded, smaller form lacks
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
         self.foreign: set[Element] = set()  # those of them that another program has added
         # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
@@ -174,7 +175,7 @@ class Firewall:
             self._text, self.elements = texts[seal[0]], held
             self._parts, self._pruned_for, self._sizes = seal[2], None, _sizes(held)
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
-                self._commit({}, self._declared_in(self._text, self.initial_elements(lambda _: {})))
+                self._restore_learned()
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
@@ -347,10 +348,16 @@ class Firewall:
         epoch, self._epoch = self._epoch, None
         kerneloptions.check(self._adapted(text), self.socket.options.missing)
         filled = {PREFIX + element.set for element in self.elements}
-        self._load(
-            nftforms.clearing(self.table, self._objects, text + self.extension, filled), text, elements
-        )
+        clear = nftforms.clearing(self.table, self._objects, text + self.extension, filled)
+        self._load(clear, text, elements | self._declared_in(text, self._unrestored))
         self._note_loaded(text, elements, epoch)
+
+    def _restore_learned(self) -> None:
+        """Add the initial elements to reloaded tables. Those without a set wait for the change of form."""
+        learned = self.initial_elements(lambda _: {})
+        declared = self._declared_in(self._text, learned)
+        self._unrestored = {element: data for element, data in learned.items() if element not in declared}
+        self._commit({}, declared)
 
     def _declared_in(self, text: str, elements: Elements) -> Elements:
         """Leave out the elements of the sets that this form of the tables lacks."""
@@ -360,7 +367,7 @@ class Firewall:
         return {element: data for element, data in elements.items() if PREFIX + element.set in declared}
 
     def _note_loaded(self, text: str, elements: Elements, epoch: int | None) -> None:
-        self._text, self.elements, self.foreign = "", {}, set()
+        self._text, self.elements, self.foreign, self._unrestored = "", {}, set(), {}
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)

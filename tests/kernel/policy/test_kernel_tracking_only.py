@@ -205,3 +205,19 @@ def test_connections_that_are_older_than_a_flush_follow_a_later_isolation(site):
     site.isolate("c3")
     site.write()
     assert (opened.carries(True), served.carries(False)) == ((True, True), (False, False))
+
+
+def test_ipv6_connections_survive_the_reload_of_a_ruleset_that_was_saved_without_ipv6(site):
+    earlier = Model()
+    earlier.endpoint(2, ipv6=False)
+    site.host.call(site.kernel.tables_of(earlier.tables).change, earlier.tables.take_changes())
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    assert ("m_open_out4" in saved, "m_open_out6" in saved) == (True, False)
+    site.host.call(site.copy.listen)
+    site.in_kernel = site.kernel.tables_of(site.tables)
+    site.isolate("c3")
+    call = site.call(flow(3, 2, version=6), source_port=700)
+    assert call.completes(True)
+    site.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert call.carries(True) == (True, True)
