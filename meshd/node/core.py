@@ -101,6 +101,8 @@ PATIENCE_MAX = 2.5  # keeps the usual timeout of a query below those of a stream
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
 _ROUTE_MESSAGES = (msg.Challenge, msg.Response)
+_PROBES = (msg.Ping, msg.Ack, msg.PathAsk, msg.PathAnswer)
+_UNSETTLED = -math.inf
 _ANSWERS = (msg.Ack, msg.Nack, msg.IndirectAck, msg.MtuAck)
 # How many decoded datagrams are cached. Several neighbours often forward an update as the same plaintext.
 DATAGRAMS_REMEMBERED = 64
@@ -137,6 +139,9 @@ class Node:
         own = Address.unpack(facts.address, facts.port)
         self.hello_schedule = HelloSchedule(own, seeds, rng, now, self._send_hello, self._hello_unanswered)
         self._events: list[NodeEvent] = []
+        # Until this time, no part but the failure detector has work to do. An idle host only exchanges
+        # probes, and asking each part after each of them would only add cache misses.
+        self._settled_until = _UNSETTLED
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
         self._path_mtu = PathMtu(rng, self._minimum_mtu)
         self.heard_from: dict[HostId, Address] = {}
@@ -209,15 +214,17 @@ class Node:
         Rejected datagrams are counted in ``counters``.
         """
         for datagram, source in datagrams:
-            self._open(datagram, source, now)
+            if not self._open(datagram, source, now):
+                self._settled_until = _UNSETTLED
             self._drain_swim(now)
-        self._flush(now)
+        self._flush_messages(now)
 
-    def _open(self, datagram: bytes, source: Address, now: float) -> None:
+    def _open(self, datagram: bytes, source: Address, now: float) -> bool:
+        """Process a datagram. Return whether it held only probes, and came from the expected address."""
         try:
             if datagram[1:2] and datagram[1] in key_exchange.TYPES:
                 self._handle_key_exchange(datagram, source, now)
-                return
+                return False
             opened = self.sealer.open(datagram, source, now)
             if not isinstance(opened, Who):
                 self._check_sender(opened, int.from_bytes(datagram[2:4], "big"), now)
@@ -232,7 +239,9 @@ class Node:
                 self.key_exchange.note_unknown_key(source, now)
             if error.answer is not None:
                 self._sender.send_datagram(error.answer, source)
-            return
+            return False
+        if isinstance(opened, Data):
+            return self._read(opened.host, messages, source, now)
         match opened:
             case Greeting() if opened.host != self.me:
                 self._sender.send_datagram(opened.reply, source)
@@ -240,21 +249,29 @@ class Node:
                 self._handshake_done(opened, source, now)
             case Who():
                 self.hello_schedule.greet(source, now)
-            case Data():
-                self.swim.note_datagram(opened.host, now)
-                self.heard_at = now
-                self.routes.heard(opened.host, source, now)
-                for message in messages:
-                    self.counters[type(message).__name__] += 1
-                    if isinstance(message, _ROUTE_MESSAGES):
-                        self.routes.receive(opened.host, message, source, now)
-                    else:
-                        self._dispatch(opened.host, message, now)
+        return False
+
+    def _read(self, peer: HostId, messages: Iterable[msg.Message], source: Address, now: float) -> bool:
+        self.swim.note_datagram(peer, now)
+        self.heard_at = now
+        routine = self.routes.heard(peer, source, now)
+        for message in messages:
+            self.counters[type(message).__name__] += 1
+            routine = routine and isinstance(message, _PROBES)
+            if not routine and isinstance(message, _ROUTE_MESSAGES):
+                self.routes.receive(peer, message, source, now)
+            else:
+                self._dispatch(peer, message, now)
+        return routine
 
     def tick(self, now: float) -> None:
         """Run the timers that are due. Call at or after ``deadline``."""
         if now >= self.swim.deadline():
             self.swim.tick(now)
+        if now < self._settled_until:
+            self._drain_swim(now)
+            self._flush_messages(now)
+            return
         if now >= self._path_mtu.deadline():
             self._path_mtu.tick(now)
         self.routes.tick(now)
@@ -275,7 +292,7 @@ class Node:
     def send(self, to: HostId, *messages: msg.Message, now: float) -> None:
         """Send messages to one host in this order, together in one datagram where they fit."""
         self._sender.send_messages(to, messages)
-        self._flush(now)
+        self._flush_messages(now)
 
     def set_underlay_mtu(self, mtu: int, now: float) -> None:
         """Set the underlay MTU, which is the upper limit for path MTU discovery."""
@@ -428,8 +445,11 @@ class Node:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
+        others = self._others_deadline() if self._settled_until == _UNSETTLED else self._settled_until
+        return min(self.swim.deadline(), others)
+
+    def _others_deadline(self) -> float:
         return min(
-            self.swim.deadline(),
             self._sender.outbox.deadline(),
             self.hello_schedule.deadline(),
             self._path_mtu.deadline(),
@@ -496,6 +516,7 @@ class Node:
         self.key_exchange.ask_at(address, now)
 
     def _send_hello(self, address: Address, now: float) -> None:
+        self._settled_until = _UNSETTLED
         self._sender.send_datagram(self.sealer.hello(now), address)
 
     def _handshake_done(self, greeted: Greeted, source: Address, now: float) -> None:
@@ -659,6 +680,7 @@ class Node:
 
     def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Merge a record that has passed validation. If it is newer than the stored one, act on it."""
+        self._settled_until = _UNSETTLED
         changes = self.store.merge(item)
         if not changes:
             mine = self.store.lookup(item.key)
@@ -762,6 +784,16 @@ class Node:
         for probe in self._path_mtu.take_probes():
             self._sender.send_mtu_probe(probe)
         self._sender.flush(now)
+        # After an event, a later step above may have made work for an earlier one.
+        is_busy = self._events or self._sender.outbox.deadline() < math.inf
+        self._settled_until = _UNSETTLED if is_busy else self._others_deadline()
+
+    def _flush_messages(self, now: float) -> None:
+        """Like ``_flush``, after an input that may have done no more than queue messages."""
+        if now < self._settled_until and not self.sync_status.recovering and not self.swim.has_output():
+            self._sender.flush(now)
+        else:
+            self._flush(now)
 
     def _drain_routes(self, now: float) -> None:
         if self.routes.settle(now):
@@ -797,11 +829,12 @@ class Node:
         return MTU_MIN_V4 if len(address.packed) == 4 else MTU_MIN_V6
 
     def _handle_swim_event(self, event: SwimEvent, now: float) -> None:
-        if not isinstance(event, DigestSeen):
-            self.hello_schedule.advance_round(now)
+        if isinstance(event, DigestSeen):
+            self.anti_entropy.compare_digest(event.peer, event.digest, now)
+            return
+        self._settled_until = _UNSETTLED
+        self.hello_schedule.advance_round(now)
         match event:
-            case DigestSeen():
-                self.anti_entropy.compare_digest(event.peer, event.digest, now)
             case LinkCut():
                 self.routes.check(event.id, now)
                 self._events.append(event)

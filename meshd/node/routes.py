@@ -183,12 +183,13 @@ class Routes:
         return route.kind == LEARNED and len(route.address) == len(member.facts.address)
 
     # --- inputs ---------------------------------------------------------------------------------------------
-    def heard(self, peer: HostId, source: Address, now: float) -> None:
-        """Note the source of an authenticated datagram. An unexpected source is challenged."""
+    def heard(self, peer: HostId, source: Address, now: float) -> bool:
+        """Note an authenticated datagram's source. Return whether it is the usual one, or challenge it."""
         if (member := self._members.get(peer)) is None:
             self._early[peer] = source
         elif source == self.address_of(member):
             self._heard[peer] = source
+            return True
         elif self.takes_part(member) and not _only_port_differs(source, member.address):
             link = self._links.setdefault(peer, _Link())
             if source not in link.sources:
@@ -197,6 +198,7 @@ class Routes:
                     link.due = min(link.due, max(now, link.began + TRY_S))
             elif link.due == math.inf:
                 link.due = max(now, link.began + CHECK_S)
+        return False
 
     def receive(self, peer: HostId, message: Challenge | Response, source: Address, now: float) -> None:
         """Process a challenge or its answer."""

@@ -191,6 +191,8 @@ class Gossip:
                     self._send_unfragmented(probes)
                 for datagram, address in datagrams:
                     self.send(datagram, address)
+                if not events:
+                    break  # only an event's handler can have added output
                 for event in events:
                     self._on_event(event)
         finally:

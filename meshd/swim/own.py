@@ -74,16 +74,6 @@ class OwnClaim:
         """When another process last claimed this identity."""
         self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
 
-    @property
-    def incarnation(self) -> int:
-        """This host's current incarnation."""
-        return self.item.version.incarnation
-
-    @property
-    def left(self) -> bool:
-        """Whether this host has left permanently."""
-        return self.item.version.counter == Rank.LEFT
-
     def restore_incarnation(self, item: Item, now: float) -> None:
         """Raise this host's incarnation above that of ``item``, the MEMBER record from its previous run.
 
@@ -182,4 +172,6 @@ class OwnClaim:
     def _claim(self, incarnation: int, rank: Rank) -> None:
         version = Version(incarnation, rank, self._facts.session)
         self.item = Item(kind=Kind.MEMBER, id=self._me, version=version, body=self._facts)
+        self.incarnation: int = incarnation
+        self.left: bool = rank == Rank.LEFT  # whether this host has left permanently
         self.pending = True  # this host's membership record has changed, and has yet to be broadcast

@@ -21,6 +21,8 @@ from meshd.messages import (
     Message,
     MtuProbe,
     News,
+    PathAnswer,
+    PathAsk,
     Ping,
     Stamp,
     Stamps,
@@ -38,7 +40,7 @@ from meshd.wire.items import (
 )
 from meshd.wire.items import decode_item as decode_item
 from meshd.wire.items import encode_item as encode_item
-from meshd.wire.pack import convert, pack, pack_array, pack_struct, to_plain, unpack
+from meshd.wire.pack import convert, pack, pack_array, pack_struct, struct_unpacker, to_plain, unpack
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
@@ -55,7 +57,9 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 
 
 _TAGS: dict[type, int] = {shape: shape.__struct_config__.tag for shape in MESSAGE_TYPES}  # type: ignore[misc]
-_PROBES = (Ping, Ack)
+_PROBES = (Ping, Ack, PathAsk, PathAnswer)
+_unpack_probe = struct_unpacker(tuple[Ping | Ack | PathAsk | PathAnswer])
+_PROBE_TAGS = frozenset(bytes([_TAGS[each]]) for each in _PROBES)
 _SHAPES: dict[int, type] = {tag: shape for shape, tag in _TAGS.items()}
 
 
@@ -112,6 +116,8 @@ def is_probe(messages: Sequence[Message]) -> bool:
 # --- decoding -----------------------------------------------------------------------------------------------
 def decode_messages(data: bytes) -> list[Message]:
     """Decode a plaintext from a datagram or a stream. Raises WireError if any part is invalid."""
+    if data[2:3] in _PROBE_TAGS and (probe := _unpack_probe(data)):  # the tag follows two array headers
+        return [*probe]
     raw = unpack(data)
     if type(raw) is not tuple:
         raise WireError("not-messages")

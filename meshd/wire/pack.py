@@ -3,7 +3,7 @@
 Lengths and counts are checked before anything is allocated, and depth before any code recurses.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgpack
@@ -13,6 +13,7 @@ from meshd.config import ARRAY_MAX, STREAM_BLOB_MAX_BYTES
 from meshd.wire.errors import WireError
 
 MESSAGE_DEPTH = 8  # nesting limit for decoded msgpack; the deepest message (a News with subnets) has 7 levels
+STRUCT_MAX_BYTES = 64  # also limits the nesting in the fields that ``struct_unpacker`` skips
 MAP_MAX = 64  # the most entries in a msgpack map; the only maps are options and labels
 
 
@@ -25,6 +26,23 @@ def pack(value: Any) -> bytes:
 def pack_struct(value: msgspec.Struct) -> bytes:
     """Encode a struct of integers, bytes and such structs, as ``pack(to_plain(value))`` does more slowly."""
     return msgspec.msgpack.encode(value)
+
+
+def struct_unpacker(shape: Any) -> Callable[[bytes], Any]:
+    """Return a faster ``convert(unpack(data), shape)`` for small structs of integers and bytes.
+
+    It returns None for any bytes but those that ``pack_struct`` writes, and so accepts nothing more.
+    """
+    decode = msgspec.msgpack.Decoder(shape).decode
+
+    def unpack_struct(data: bytes) -> Any:
+        try:
+            value = decode(data) if len(data) <= STRUCT_MAX_BYTES else None
+        except msgspec.DecodeError:
+            return None
+        return value if msgspec.msgpack.encode(value) == data else None
+
+    return unpack_struct
 
 
 def to_plain(value: Any) -> Any:

@@ -7,6 +7,7 @@ from world import cluster, size
 
 from meshd.daemon import RESTART_ANNOUNCED_S
 from meshd.model import Kind, Rank
+from meshd.node import Node
 from meshd.swim.events import Cloned, MemberDegraded, MemberFailed, MemberSuspect, Paused
 
 DETECTED_S = 12.0
@@ -205,3 +206,22 @@ def test_ten_percent_loss_is_not_taken_for_a_blocked_port(seed):
     world = cluster(seed, 3, loss=0.1)
     world.run(200)
     assert not world.happened(MemberDegraded), f"seed {seed}"
+
+
+def test_the_short_path_for_probes_leaves_no_work_undone(seed, monkeypatch):
+    flush_messages, taken = Node._flush_messages, []
+
+    def checked(node, now):
+        flush_messages(node, now)
+        if now < node._settled_until:
+            taken.append(now)
+            before = node.deadline(), [*node._events], [*node._sender.datagrams]
+            node._flush(now)
+            assert (node.deadline(), node._events, node._sender.datagrams) == before
+
+    monkeypatch.setattr(Node, "_flush_messages", checked)
+    world = cluster(seed, 5, loss=0.1)
+    for change in (world.write, world.rotate, world.crash, world.boot):
+        change(world.hosts[1])
+        world.run(20)
+    assert len(taken) > 500

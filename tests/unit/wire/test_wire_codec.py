@@ -541,3 +541,13 @@ def test_endpoints_share_the_values_that_many_have_alike():
     values = operator.attrgetter("origin", "version.writer", "body.network", "body.host", "body.ifname")
     one, other = (values(decode_item(encode_item(ENDPOINT))) for _ in range(2))
     assert list(map(operator.is_, one, other)) == [True] * 5
+
+
+@pytest.mark.parametrize("added", [7, msgpack.ExtType(1, b""), [[[[[[[[0]]]]]]]]])
+def test_a_ping_with_a_field_of_a_later_version_has_the_same_limits_as_any_message(added):
+    data = msgpack.packb([[1, 5, bytes(16), [1, 1], added]])
+    if added == 7:
+        assert decode_messages(data) == [Ping(5, bytes(16), View(1, 1))]
+    else:
+        with pytest.raises(WireError):
+            decode_messages(data)
