@@ -29,6 +29,7 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import PassedSockets
+from meshd.kernel.netlink.watch import KernelEvent
 from meshd.lanaddress.keeper import Keeper
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
 from meshd.plan.host.forwarding import Forwarding
@@ -374,6 +375,16 @@ async def test_dockers_containers_are_followed_once_there_is_one(process, mock_c
         cluster.hooks.index(Change(item.key, item, None))  # as for a stored record
         await trio.testing.wait_all_tasks_blocked()
         assert ("container names" in process.steps) == followed
+
+
+@pytest.mark.parametrize("records", [[BRIDGE], []], ids=["with a LAN bridge", "without one"])
+async def test_a_changed_address_prompts_a_check_of_bridge_ports(process, server, mock_clock, records):
+    server.load(*records)
+    async with process.running():
+        process.steps.skip("check ports", PortKeeper, "changed")
+        server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
+        await passes(mock_clock, 1)
+        assert ("check ports" in process.steps) == bool(records)
 
 
 async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(process, server, mock_clock):

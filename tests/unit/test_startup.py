@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from meshd import __version__, startup
-from meshd.bridges.keeper import PortKeeper
 from meshd.errors import Expelled, StateError
 from meshd.hosts import duplicate_id
 from meshd.hosts.seeds import Seeds
@@ -344,10 +343,9 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         await blue_with_web(cluster)
         steps, before = Steps(monkeypatch), len(cluster.events.recent())
         steps.skip("address", cluster.features.hosts.own_address, "changed")
-        steps.skip("bridges", PortKeeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
-        assert steps.take() == ["address", "bridges"]
+        assert steps.take() == ["address"]
         for what in ("added", *["restored"] * FIGHT_REPAIRS_PER_MIN):
             server.openings.edits = [Edit(Chain("ip", "filter", "FORWARD"), what)]
             server.send_event.send_nowait(KernelEvent("other firewall"))
