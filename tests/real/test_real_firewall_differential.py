@@ -259,6 +259,8 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(pa
         paths = (*INTO_DOCKER, *OWN)
         for package, expected in ((old, holes), (packages[VERSION], set())):
             install(host, package)
+            if package == old:  # a rollback step in the changelog; the table would keep `private` closed
+                host.sh("nft delete table inet meshd_transit")
             wait_ready(host)
             wait_in_sync(host)
             found = site.open(*paths)

@@ -85,6 +85,9 @@ def test_a_second_run_changes_nothing(play, packages):
 
 def test_a_rolling_upgrade_loses_no_packet(lan, play, packages):
     first, second, *_ = lan.hosts
+    if not knows(second, NETWORK):  # this test was selected without the one that forms the cluster
+        play(packages[VERSION])
+        wait_for("the network", lambda: knows(first, NETWORK) and knows(second, NETWORK), 30)
     with pinged(first, second):
         play(packages[NEXT])
     assert all(has_version(host, host, NEXT) for host in lan.hosts[:3])
