@@ -241,7 +241,9 @@ class Firewall:
             self._replace(self._text, self.elements)
             return
         epoch, self._epoch = self._epoch, None
-        self.socket.run(self._extension_script())
+        seals = (each for each in self._objects if _SEAL.match(each.name))
+        unseal = "".join(f"delete chain {each.family} {self.table} {each.name}\n" for each in seals)
+        self.socket.run(unseal + self._extension_script())
         self._seal(self._text, self._families())
         self._epoch = epoch
 
@@ -309,7 +311,10 @@ class Firewall:
         listing, seal = self._listing(self._families())
         handles, self._handles = self._handles, handles  # ``current`` has yet to notice new ones
         if seal != (_hash(self._adapted(self._text)), listing, self._parts) or handles != self._handles:
-            raise KernelError(f"another program has changed the table {self.table}", errno=errno.ESTALE)
+            raise self._changed_by_another()
+
+    def _changed_by_another(self) -> KernelError:
+        return KernelError(f"another program has changed the table {self.table}", errno=errno.ESTALE)
 
     def _holding(self, text: str, filled: Iterable[str]) -> frozenset[str]:
         """Return the conditions of ``text`` that hold while the sets ``filled`` have elements."""
@@ -374,12 +379,17 @@ class Firewall:
         self._text, self.elements, self._sizes, self._epoch = text, elements, _sizes(elements), epoch
 
     def _seal(self, text: str, families: list[str]) -> None:
-        listing, old = self._listing(families)
-        chain = f"chain {families[0]} {self.table}"
-        former = f"{PREFIX}seal_{old[0]}_{old[1]}{old[2]}" if old else ""
+        """Seal the rules that were just written, by a transaction that also deleted the former seal.
+
+        Raises KernelError if another program has flushed the tables since, or loaded a saved copy of them.
+        """
+        handles = self._handles
+        listing, found = self._listing(families)
+        if found or not families:
+            self._handles = handles  # ``current`` has yet to notice new ones
+            raise self._changed_by_another()
         name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}{self._parts}"
-        self.socket.run((f"delete {chain} {former}\n" if old else "") + f"add {chain} {name}\n")
-        self._objects = [each for each in self._objects if each.name != former]
+        self.socket.run(f"add chain {families[0]} {self.table} {name}\n")
         self._objects.append(nftforms.Object("chain", families[0], name))
 
     def _extension_script(self) -> str:

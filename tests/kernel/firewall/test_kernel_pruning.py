@@ -1,8 +1,11 @@
 """The main tables get a feature's rules with its first use, and lose them after its last."""
 
+from contextlib import suppress
+
 import pytest
 
 from meshd.errors import KernelError
+from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import linklocal, marks
@@ -108,3 +111,42 @@ def test_loading_rules_does_not_hide_another_programs_change(netns, firewall):
     netns.call(firewall.change, PUBLISHED, {})
     assert netns.call(firewall.current) == (TEXT, PLAIN | PUBLISHED)
     assert "dport 4444" not in listing(netns)
+
+
+def nft(script):
+    nfttool.run(OwnEvents(), ["-f", "-"], script)
+
+
+def publish(firewall):
+    firewall.change(PUBLISHED, {})
+
+
+def isolate(firewall):
+    nft("add table inet meshd_policy")
+    firewall.follow_tables()
+
+
+def extend(firewall):
+    firewall.extension = "table inet meshd {\n\tchain m_more {\n\t}\n}\n"
+    firewall.extend()
+
+
+@pytest.mark.parametrize("reload", [False, True], ids=["flush", "reload"])
+@pytest.mark.parametrize(
+    ("write", "added"), [(publish, "dnat ip to"), (isolate, "m_unvouch"), (extend, "m_more")]
+)
+def test_rules_return_if_a_flush_comes_before_their_seal(netns, firewall, monkeypatch, write, added, reload):
+    saved = listing(netns) if reload else ""
+
+    def disturbed(script):
+        monkeypatch.undo()
+        firewall.socket.run(script)
+        nft(f"flush ruleset\n{saved}")
+
+    monkeypatch.setattr(firewall.socket, "run", disturbed)
+    with suppress(KernelError):
+        netns.call(write, firewall)
+    netns.call(firewall.set, TEXT, PLAIN)  # the next comparison
+    netns.call(write, firewall)
+    assert added in listing(netns)
+    assert netns.call(firewall.current)[0] == TEXT
