@@ -156,6 +156,9 @@ class FakeKernel:
     def has_other_cluster(self):
         return False
 
+    def prune_rules(self):
+        pass
+
     def follow_tables(self):
         pass
 

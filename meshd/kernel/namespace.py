@@ -128,6 +128,10 @@ class Namespace:
         """Load or remove the nftables rules that depend on a feature's tables. Raises KernelError."""
         self._firewall.follow_tables()
 
+    def prune_rules(self) -> None:
+        """Like ``follow_tables``, but also remove the rules that are no longer used. Raises KernelError."""
+        self._firewall.prune()
+
     def tables_of(self, ruleset: Ruleset) -> RulesetTables:
         """Create the manager of a feature's nftables tables. This does not block."""
         return RulesetTables(ruleset, self._firewall)

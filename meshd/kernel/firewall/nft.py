@@ -11,17 +11,18 @@ elements; elements are compared individually. An extension (plan/rulesets.py) is
 empty chain has its hash.
 
 The kernel gets only the parts of the text that are in use (plan/pruning.py). If that is not all of it, the
-seal has a third hash, of those parts. A set's rules are loaded before its first element and removed after its
-last, each time in one transaction that leaves the other sets in place. So no packet's verdict depends on it.
+seal has a third hash, of those parts. A set's rules are loaded before its first element, and removed by a
+comparison some time after its last, so that a restarting container reloads none. Each step is one transaction
+that leaves the other sets in place. So no packet's verdict depends on it.
 
 The tables are read again only when the kernel's transaction counter shows a change by another program.
 """
 
-import contextlib
 import errno
 import hashlib
 import json
 import re
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -55,6 +56,8 @@ UNKNOWN = "# our tables, not as meshd set them"
 That happens if another program modified the tables, or another version of meshd created them. It also happens
 while tables from this cluster's former VXLAN port exist, so that the reconciler replaces those too.
 """
+
+UNUSED_S = 10.0  # how long an empty set keeps its rules, at least
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
 _EXTENDED = PREFIX + "extended_"
@@ -105,6 +108,7 @@ class Firewall:
         self._parts = ""  # the end of the seal's name, which identifies the loaded parts of the text
         self._pruned_for: frozenset[str] | None = None  # the conditions that those parts suit, if known
         self._sizes: Counter[str] = Counter()  # the number of ``elements`` in each set
+        self._emptied: dict[str, float] = {}  # when each set last lost an element; see ``prune``
         self._tables: list[str] | None = None  # the existing tables, as conditions; None until they are read
         self._siblings: dict[str, Firewall] = {}
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
@@ -265,6 +269,7 @@ class Firewall:
         else:
             refused = self._commit(gone, new)
         self._sizes -= _sizes(gone)
+        self._emptied |= dict.fromkeys((key.set for key in gone), time.monotonic())
         for key in gone:
             del have[key]
         have.update(new)
@@ -275,9 +280,13 @@ class Firewall:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
             self._replace(self._text, have)
-        elif gone:
-            with contextlib.suppress(KernelError):  # unused rules do no harm until the next comparison
-                self._load_needed_parts()
+
+    def prune(self, unused_s: float = UNUSED_S) -> None:
+        """Like ``follow_tables``, but also remove the rules of sets that have been empty for ``unused_s``."""
+        since = time.monotonic() - unused_s
+        for firewall in (self, *self._siblings.values()):
+            firewall._emptied = {name: at for name, at in firewall._emptied.items() if at > since}
+        self.follow_tables()
 
     def follow_tables(self) -> None:
         """Load or remove the rules that depend on other tables, here and in siblings. Raises KernelError."""
@@ -290,7 +299,7 @@ class Firewall:
         text = self._text
         if not (text and self._pruner.conditions(text)):
             return
-        holding = self._holding(text, self._sizes)
+        holding = self._holding(text, {*self._sizes, *self._emptied})
         if holding == self._pruned_for:
             return
         needed, parts = self._pruned(text, holding)
@@ -373,6 +382,7 @@ class Firewall:
 
     def _note_loaded(self, text: str, elements: Elements, epoch: int | None) -> None:
         self._text, self.elements, self.foreign, self._unrestored = "", {}, set(), {}
+        self._emptied.clear()
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)

@@ -211,7 +211,7 @@ class KernelWriter:
         self.repair_firewalls(now)
         result.repaired = [op for op in repairs if op not in cache.failed]
         if not any(isinstance(op, SetFirewall) for op in cache.failed):
-            self._namespace.follow_tables()
+            self._namespace.prune_rules()
 
     def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Write the features' set elements, after lifting the policy barrier where an isolation ends."""

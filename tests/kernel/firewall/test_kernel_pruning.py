@@ -57,6 +57,7 @@ def test_each_optional_set_comes_and_goes_alone(netns, firewall):
         netns.call(firewall.change, example(name), {})
         assert netns.call(firewall.read_elements) == PLAIN | example(name)
         netns.call(firewall.change, {}, example(name))
+        netns.call(firewall.prune, 0)
         assert listing(netns) == before
     assert netns.json("nft", "-j", "list", "tables") == tables  # the same handles: none was recreated
 
@@ -70,7 +71,17 @@ def test_a_restarted_daemon_keeps_the_loaded_rules_until_their_last_use(netns, f
     assert netns.call(firewall.socket.generation) == generation
     assert "dnat ip to" in listing(netns)
     netns.call(restarted.change, {}, PUBLISHED)
+    netns.call(restarted.prune, 0)
     assert listing(netns) == before
+
+
+def test_a_container_that_restarts_reloads_no_rules(netns, firewall):
+    netns.call(firewall.change, PUBLISHED, {})
+    before = netns.run("nft", "--handle", "list", "ruleset").stdout
+    netns.call(firewall.change, {}, PUBLISHED)
+    netns.call(firewall.prune, 3600)
+    netns.call(firewall.change, PUBLISHED, {})
+    assert netns.run("nft", "--handle", "list", "ruleset").stdout == before
 
 
 def test_elements_that_packets_have_added_outlast_a_change_of_rules(netns, firewall):
@@ -78,6 +89,7 @@ def test_elements_that_packets_have_added_outlast_a_change_of_rules(netns, firew
     netns.run("nft", "add element bridge meshd m_claim_rates { 02:00:00:00:00:01 }")
     netns.call(firewall.change, PUBLISHED, {})
     netns.call(firewall.change, {}, PUBLISHED)
+    netns.call(firewall.prune, 0)
     assert "02:00:00:00:00:01" in listing(netns)
 
 
