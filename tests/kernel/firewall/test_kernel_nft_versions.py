@@ -179,6 +179,7 @@ def test_unused_rules_are_loaded_and_removed_without_recreating_tables(netns, st
     tables = netns.json("nft", "-j", "list", "tables")
     netns.call(firewall.change, examples(SETS), {})
     netns.call(firewall.change, {}, examples(SETS))
+    netns.call(firewall.prune, 0)
     assert "m_publish4" not in netns.run("nft", "list", "ruleset").stdout
     assert netns.json("nft", "-j", "list", "tables") == tables  # with their handles
 
