@@ -128,7 +128,6 @@ def host_gw_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
     pods = [lab.container(f"direct{number}") for number in range(2)]
     for number, (host, pod) in enumerate(zip(hosts, pods, strict=True)):
         own, other = f"10.97.{number}", 1 - number
-        wires.set_sysctls(host.ns, {"ipv4/ip_forward": "1"})
         commands = [
             "link add cni0 up type bridge",
             f"link add pod0 master cni0 up type veth peer name eth0 netns {pod}",
@@ -147,6 +146,7 @@ def add_flannel(course: Course, lab: Lab) -> None:
     for name, build, numbers in ((VXLAN, routed_by_hand, (101, 102)), (HOST_GW, host_gw_by_hand, (103, 104))):
         hosts = hosts_beside(lab, numbers)
         for host in hosts:
+            wires.set_sysctls(host.ns, {"ipv4/ip_forward": "1"})
             add_rules(host.ns, KUBE_PROXY)
             course.hosts.append(host.ns)
         course.add(name, build(lab, hosts))
