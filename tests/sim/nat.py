@@ -1,14 +1,17 @@
 """A simulated cluster with NAT routers, and with the part of each kernel that relays inside the tunnel."""
 
+import itertools
 import math
 
 import msgspec
 
+from meshd.config import RESTART_MAX_S
 from meshd.model import Address
 from meshd.plan import names, tunnel
 from meshd.plan.topology import Topology
 from tests.sim.world import CLUSTER, World
 
+TARGET_S = 30  # traffic must resume this soon after a fault
 MAPPING_S = 30.0  # how long a router remembers an idle UDP flow
 MARK = names.cluster_mark(CLUSTER)
 
@@ -18,6 +21,7 @@ class Router:
 
     def __init__(self, public):
         self.public = public
+        self.online = True  # whether its uplink works
         self.hosts = {}  # by private address
         self._ports = {}  # (host, destination) -> public port
         self._flows = {}  # (public port, destination) -> (host, when it last sent)
@@ -47,6 +51,7 @@ class Internet(World):
         self.home_of = {}
         self.kernels = {}  # each host's topology, which stays in force while its daemon is down
         self.without_wireguard = set()
+        self.no_relay = set()  # the hosts with `relay = false`
         self.tap = lambda source, destination, datagram, seen: None  # sees each datagram that is delivered
 
     def home(self):
@@ -62,7 +67,7 @@ class Internet(World):
         return host
 
     def facts(self, host):
-        facts = super().facts(host)
+        facts = msgspec.structs.replace(super().facts(host), no_relay=host in self.no_relay)
         return facts if host.released else msgspec.structs.replace(facts, features=(*facts.features, "nat"))
 
     def boot(self, host, seeds=(0,), facts=None):
@@ -73,6 +78,18 @@ class Internet(World):
     def cut(self, one, other):
         self.block(one, other)
         self.block(other, one)
+
+    def repair(self, one, other):
+        self._blocked -= {(one.id, other.id), (other.id, one.id)}
+
+    def offer_relay(self, host, *, offered):
+        (self.no_relay.discard if offered else self.no_relay.add)(host)
+        host.node.offer_relay(offered, self.now)
+        self._drain(host)
+
+    def announce_restart(self, host):
+        host.node.restarting(self.now, RESTART_MAX_S)
+        self._drain(host)
 
     def power_off(self, host):
         self.crash(host)
@@ -86,6 +103,20 @@ class Internet(World):
         super()._drain(host)
 
     # --- the underlay ---------------------------------------------------------------------------------------
+    def passes(self, source, destination):
+        one, other = self.home_of.get(source), self.home_of.get(destination)
+        online = one is other or all(home.online for home in (one, other) if home is not None)
+        return online and super().passes(source, destination)
+
+    def arrives(self, source, to, destination):
+        """Return whether a datagram to this address would reach ``destination``. Opens no NAT mapping."""
+        if to.packed.startswith(tunnel.SITE):
+            return self._through_tunnel(source, to)[0] is destination
+        home = self.home_of.get(destination)
+        if home is None or home is self.home_of.get(source):
+            return to == destination.address and self.passes(source, destination)
+        return home.inward(source.address, to, self.now) is destination and self.passes(source, destination)
+
     def _deliver(self, source, to):
         """Return the host that gets a datagram, if any, and the source address that it sees."""
         home, seen = self.home_of.get(source), source.address
@@ -96,7 +127,7 @@ class Internet(World):
         inside = (router.inward(seen, to, self.now) for router in self.routers)
         return self._by_address.get(to) or next(filter(None, inside), None), seen
 
-    def _linked(self, one, other):
+    def linked(self, one, other):
         """Whether the tunnel can connect two hosts directly."""
         homes = {self.home_of.get(one), self.home_of.get(other)} - {None}
         up = {one, other} <= self.kernels.keys() - self.without_wireguard
@@ -105,13 +136,13 @@ class Internet(World):
     def _through_tunnel(self, source, to):
         """Return the host that has a tunnel address, if ``source`` reaches it, and the source's address."""
         for host in self.hosts:
-            if to.packed == tunnel.address(MARK, host.id) and self._linked(source, host):
+            if to.packed == tunnel.address(MARK, host.id) and self.linked(source, host):
                 return host, None
             for relay in self.hosts:
                 if to.packed == tunnel.relayed(relay.id, host.id):
                     three = (self.kernels.get(each, Topology()) for each in (source, relay, host))
                     ready = all(relay.id in each.relays for each in three)
-                    if ready and self._linked(source, relay) and self._linked(relay, host):
+                    if ready and self.linked(source, relay) and self.linked(relay, host):
                         return host, Address.unpack(tunnel.relayed(relay.id, source.id), 7947)
         return None, None
 
@@ -141,3 +172,27 @@ class Internet(World):
 
     def _connects(self, host, other):
         return True  # ``_called`` has decided that
+
+
+def build(seed, servers=1, homes=(2, 1), **faults):
+    """Return the world, the servers and the hosts of each home. They join one after the other."""
+    world = Internet(seed, latency_s=0.02, **faults)
+    found = [[world.add() for _ in range(servers)]]
+    for count in homes:
+        router = world.home()
+        found.append([])
+        for _ in range(count):
+            world.run(2 + world.random.random())
+            found[-1].append(world.add_at(router))
+    world.run(2)
+    settle(world)
+    return world, *found
+
+
+def all_reached(world):
+    pairs = itertools.permutations(world.running(), 2)
+    return all((reach := world.reach(*pair)).kind != "none" and not reach.lost for pair in pairs)
+
+
+def settle(world):
+    world.run_until(lambda: world.all_alive() and world.converged() and all_reached(world), TARGET_S)

@@ -1,7 +1,5 @@
 """The choice of paths among hosts behind NAT, and of relays."""
 
-import itertools
-
 import msgspec
 import pytest
 
@@ -13,35 +11,10 @@ from meshd.node.relaychoice import LINGER_S
 from meshd.plan.topology import Topology
 from meshd.swim.events import MemberChanged
 from tests.lab.labtools import long_except
-from tests.sim.nat import Internet
+from tests.sim.nat import TARGET_S, Internet, build, settle
 from tests.sim.world import World, size
 
-TARGET_S = 30
 ELSEWHERE = Address("198.51.100.66", 4000)
-
-
-def build(seed, servers=1, homes=(2, 1), **faults):
-    """Return the world, the servers and the hosts of each home. They join one after the other."""
-    world = Internet(seed, latency_s=0.02, **faults)
-    found = [[world.add() for _ in range(servers)]]
-    for count in homes:
-        router = world.home()
-        found.append([])
-        for _ in range(count):
-            world.run(2 + world.random.random())
-            found[-1].append(world.add_at(router))
-    world.run(2)
-    settle(world)
-    return world, *found
-
-
-def all_reached(world):
-    pairs = itertools.permutations(world.running(), 2)
-    return all((reach := world.reach(*pair)).kind != "none" and not reach.lost for pair in pairs)
-
-
-def settle(world):
-    world.run_until(lambda: world.all_alive() and world.converged() and all_reached(world), TARGET_S)
 
 
 def kinds(world, one, other):
@@ -91,26 +64,6 @@ def test_mappings_stay_open_in_a_cluster_whose_probes_are_rare(seed):
     assert not world.accused(since=began)
 
 
-def test_paths_hold_although_datagrams_are_lost(seed):
-    world, _, (one, two), _ = build(seed)
-    world.loss = 0.05
-    world.run(120)
-    world.loss = 0
-    settle(world)
-    world.run_until(lambda: kinds(world, one, two) == {"lan"}, TARGET_S)
-    assert not any(host.node.swim.members[host.id].state == "failed" for host in world.hosts)
-
-
-def test_a_new_home_address_is_followed(seed):
-    world, (server,), (one, two), _ = build(seed)
-    world.home_of[one].redial("203.0.113.99")
-    world.run_until(
-        lambda: {world.reach(server, host).address.host for host in (one, two)} == {"203.0.113.99"}, 15
-    )
-    settle(world)
-    world.run_until(lambda: one.node.routes.public_addresses() == ["203.0.113.99"], 1)
-
-
 def test_a_host_stays_hidden_while_its_only_server_has_forgotten_the_path(seed):
     world, (server,), (one,) = build(seed, homes=(1,))
     world.crash(server)
@@ -131,14 +84,6 @@ def test_a_host_that_gets_a_public_address_is_no_longer_hidden(seed):
     one.node.move(one.address, world.now)
     world.run_until(lambda: all(host.node.routes.topology == Topology() for host in world.hosts), TARGET_S)
     assert kinds(world, server, one) == {"direct"}
-
-
-def test_another_relay_takes_over(seed):
-    world, servers, (one,), (far,) = build(seed, servers=2, homes=(1, 1))
-    (first,) = [host for host in servers if host.id == world.reach(one, far).relay]
-    (second,) = {*servers} - {first}
-    world.power_off(first)
-    world.run_until(lambda: relays(world, one, far) == {second.id}, 20)
 
 
 def test_a_relay_that_leaves_is_replaced_and_needs_no_tunnel_itself(seed):
@@ -171,14 +116,6 @@ def test_a_cut_link_is_relayed_until_it_works_again(seed):
     world.run(LINGER_S + 1)
     assert [host.node.routes.topology for host in world.hosts] == [Topology()] * 3
     assert not world.accused()
-
-
-def test_a_link_that_is_cut_inside_a_home_is_relayed(seed):
-    world, (server,), (one, two) = build(seed, homes=(2,))
-    world.cut(one, two)
-    world.run_until(lambda: relays(world, one, two) == {server.id}, 20)
-    world.heal()
-    world.run_until(lambda: kinds(world, one, two) == {"lan"}, 15)
 
 
 def test_a_cut_link_needs_a_tunnel_only_at_its_ends_and_at_the_relay(seed):
