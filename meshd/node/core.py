@@ -45,6 +45,7 @@ from meshd.model import (
     Opaque,
     Rank,
     Rng,
+    SessionId,
     Version,
 )
 from meshd.node import key_exchange
@@ -146,6 +147,8 @@ class Node:
         self._path_mtu = PathMtu(rng, self._minimum_mtu)
         self.heard_from: dict[HostId, Address] = {}
         """The source address of each host's last datagram."""
+        self._greeted: dict[HostId, tuple[int, SessionId]] = {}
+        """The highest incarnation that each host has stated in a handshake, and its session then."""
         self.seen_at: dict[HostId, bytes] = {}
         """For each peer that cannot follow NAT: this host's packed address in the last TCP probe."""
         self._wall_offset_s = wall_offset_s
@@ -242,6 +245,9 @@ class Node:
             return False
         if isinstance(opened, Data):
             return self._read(opened.host, messages, source, now)
+        if not isinstance(opened, Who) and opened.incarnation <= self._highest_incarnation(now):
+            stated = opened.incarnation, opened.session
+            self._greeted[opened.host] = max(stated, self._greeted.get(opened.host, stated))
         match opened:
             case Greeting() if opened.host != self.me:
                 self._sender.send_datagram(opened.reply, source)
@@ -736,7 +742,11 @@ class Node:
             if len(self._broadcaster.neighbours) == 1:
                 self.alone_until = now
             self._broadcaster.neighbours.add(item.id)
-            self.sealer.set_session(item.id, facts.session)
+            # A host that was off may get a record of the peer's previous run after a handshake with its
+            # present one. Following that record would retire the live session, which cannot be undone.
+            incarnation, session = self._greeted.get(item.id, (0, facts.session))
+            if session == facts.session or incarnation <= item.version.incarnation:
+                self.sealer.set_session(item.id, facts.session)
         else:
             # When a failed host is back, anti-entropy updates it.
             self._broadcaster.neighbours.remove(item.id)

@@ -350,3 +350,24 @@ def test_an_idle_cluster_without_nat_sends_what_it_did_before(seed):
         return world.carried["bytes"]
 
     assert idle_bytes(Internet(seed)) == pytest.approx(idle_bytes(World(seed)), rel=0.005)
+
+
+@pytest.mark.parametrize("answered", [False, True])
+def test_a_late_record_of_a_previous_run_does_not_lock_out_the_present_one(seed, answered):
+    """A host that was off may meet a restarted peer first, and then sync with a host that is behind too."""
+    world, (server, _), (one,) = build(seed, servers=2, homes=(1,))
+    world.power_off(one)
+    records = []
+    for _ in range(2):
+        world.crash(server)
+        world.boot(server)
+        records.append(server.store.get(Kind.MEMBER, server.id))
+        world.run(1)
+    world.boot(one)
+    if answered:
+        world.run_until(lambda: one.node.sealer.session_of(server.id) == server.node.sealer.session, 1, 0.001)
+    else:
+        world._arrive(one, server.node.sealer.hello(world.now), server.address)
+    one.node.take_fetched(records[0], server.id, world.now)
+    world.run(5)
+    settle(world)
