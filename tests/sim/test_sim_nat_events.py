@@ -65,6 +65,7 @@ class Events:
 
     def power_on(self):
         if host := self._pick([host for host in self.world.hosts if host.node is None]):
+            self.world.run(1)  # no machine boots while the datagrams of its previous run are in flight
             self.world.boot(host)
         return host and [host]
 
