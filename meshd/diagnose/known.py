@@ -13,10 +13,11 @@ from meshd import shell
 from meshd.alarms import Alarm
 from meshd.diagnose import facts, sites
 from meshd.diagnose.facts import Answer, Step
-from meshd.hosts import address_checks, admission_checks, health, ownaddress, reachability
+from meshd.hosts import address_checks, admission_checks, health, ownaddress
 from meshd.model import HostId, NetworkId
 from meshd.node import Node
 from meshd.node.dismissal import FORGOTTEN
+from meshd.relays import reachability
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables

@@ -8,10 +8,11 @@ import trio
 from meshd.alarms import Alarm
 from meshd.diagnose.facts import Step
 from meshd.diagnose.faults import Cause
-from meshd.hosts import queries, reachability, relayfirewall
+from meshd.hosts import queries
 from meshd.model import Address, HostId, NetworkId
 from meshd.networks import encryption
 from meshd.node import Node
+from meshd.relays import firewalls, reachability
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Handler, Query
 from meshd.runtime.tables import Tables
@@ -88,7 +89,7 @@ def handler(cluster: Cluster) -> Handler:
 
     async def answer(_: None) -> list[Step]:
         down = [each for each in encryption.health(cluster) if each.kind is encryption.TUNNEL_DOWN]
-        return [_step(cluster, each) for each in (*down, await relayfirewall.examine(cluster)) if each]
+        return [_step(cluster, each) for each in (*down, await firewalls.examine(cluster)) if each]
 
     return RELAYING.answered_by(answer)
 

@@ -27,8 +27,6 @@ from meshd.hosts.narrowpaths import NarrowPaths
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
-from meshd.hosts.reachability import PathWatch
-from meshd.hosts.relayfirewall import RelayFirewall
 from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
@@ -230,12 +228,4 @@ class HostsFeature(Feature):
             on_leave=[self.narrow_paths.withdraw],
             rulesets=[self.narrow_paths.ruleset],
             routing=self.narrow_paths.routes.sets,
-        )
-        path_watch = PathWatch(cluster)
-        yield Hooks(
-            on_event={node.RouteChanged: path_watch.route_changed},
-            jobs=[
-                Job(path_watch.check, polls=lambda: cluster.node.routes.topology.needs_tunnel),
-                Job(RelayFirewall(cluster).check, polls=lambda: cluster.node.routes.topology.relays),
-            ],
         )

@@ -282,7 +282,7 @@ class Prober:
 
     def _report_cuts(self) -> None:
         cluster = self._cluster
-        # hosts/reachability.py reports peers beyond NAT or a relay, once the search for a path has failed.
+        # relays/reachability.py reports peers beyond NAT or a relay, once the search for a path has failed.
         cut = {h for h in self._cut if h in cluster.members and cluster.node.routes.reach(h).kind == "direct"}
         if not cut:
             cluster.alarms.clear(CUT_LINK)

@@ -1,1 +1,1 @@
-"""Hosts behind NAT, and relays: the sockets, firewall rules and tunnel upkeep for node/routes.py."""
+"""Hosts behind NAT, and relays: the sockets, firewall rules, tunnel upkeep and alarms for node/routes.py."""

@@ -11,9 +11,9 @@ import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.hosts.reachability import NO_PATH
 from meshd.model import HostId, text_ip
 from meshd.plan import tunnel
+from meshd.relays.reachability import NO_PATH
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State
 

@@ -4,8 +4,10 @@ from collections.abc import Iterator
 
 from meshd.feature import Feature
 from meshd.hosts.reload import Reloaded
-from meshd.node import TopologyChanged
+from meshd.node import RouteChanged, TopologyChanged
 from meshd.relays.blockedport import BlockedPort
+from meshd.relays.firewalls import RelayFirewall
+from meshd.relays.reachability import PathWatch
 from meshd.relays.rules import RelayRules
 from meshd.relays.upkeep import Upkeep
 from meshd.runtime.cluster import Cluster
@@ -23,17 +25,22 @@ class RelaysFeature(Feature):
         self._update_rules()
 
     def hooks(self) -> Iterator[Hooks]:
-        """Follow the topology and the setting [wireguard] relay."""
+        """Follow the topology and the setting [wireguard] relay, and report the paths that do not work."""
+        cluster, routes = self.cluster, self.cluster.node.routes
+        path_watch = PathWatch(cluster)
         yield Hooks(
             on_event={
                 TopologyChanged: self._topology_changed,
+                RouteChanged: path_watch.route_changed,
                 LinkCut: self._upkeep.report_tunnel,
                 Reloaded: self._reloaded,
             },
             tasks=[self._upkeep.run],
             jobs=[
-                Job(self._upkeep.report_tunnel, polls=lambda: self.cluster.node.routes.topology.needs_tunnel),
-                Job(BlockedPort(self.cluster).check),
+                Job(path_watch.check, polls=lambda: routes.topology.needs_tunnel),
+                Job(RelayFirewall(cluster).check, polls=lambda: routes.topology.relays),
+                Job(self._upkeep.report_tunnel, polls=lambda: routes.topology.needs_tunnel),
+                Job(BlockedPort(cluster).check),
             ],
             rulesets=[self._rules],
         )

@@ -4,12 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts.reachability import NO_PATH_S, PathWatch
 from meshd.model import Rank
 from meshd.networks.networks import create_network
 from meshd.node import RouteChanged
 from meshd.node.routes import CAPABILITY, Reach
 from meshd.plan.topology import Topology
+from meshd.relays.reachability import NO_PATH_S, PathWatch
 from meshd.state.networks.request import NetworkRequest
 from tests.support.world import World, attach
 
