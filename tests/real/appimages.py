@@ -8,12 +8,14 @@ import io
 import os
 import re
 import shutil
+import subprocess
 import tarfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import webtools
+from booted import BootedHost
 
 from tests.platforms.common import apt_source, cached, call
 
@@ -33,6 +35,11 @@ NGINX_CONF = """error_log stderr;
 events {}
 http { access_log off; include /etc/nginx/conf.d/*.conf; }
 """
+
+NGINX_SITE = {
+    "/etc/nginx/conf.d/default.conf": "server { listen 80; root /usr/share/nginx/html; }\n",
+    "/usr/share/nginx/html/index.html": "<title>Welcome to nginx!</title>\n",
+}
 
 START_POSTGRES = """#!/bin/sh -e
 [ "$1" = postgres ] || exec "$@"
@@ -94,13 +101,19 @@ class Recipe:
         changes = (f"--change={line}" for line in (f"ENV PATH={PATH}", *settings))
         return ["docker", "import", *changes, archive, name]
 
+    def load(self, host: BootedHost, archive: Path, name: str, docker: int) -> None:
+        """Import the archive on a booted host, as the image ``name``."""
+        with archive.open("rb") as contents:
+            command = host.argv(*self.import_command("-", name, docker))
+            subprocess.run(command, stdin=contents, stdout=subprocess.DEVNULL, check=True)
+
 
 RECIPES = {
     "nginx": Recipe(
         ['CMD ["nginx", "-g", "daemon off;"]', "EXPOSE 80", "STOPSIGNAL SIGQUIT"],
         ["/usr/sbin/nginx"],
-        texts={"/etc/nginx/nginx.conf": NGINX_CONF},
-        folders={"/var/lib/nginx": 0, "/var/log/nginx": 0, "/etc/nginx/conf.d": 0},
+        texts={"/etc/nginx/nginx.conf": NGINX_CONF, **NGINX_SITE},
+        folders={"/var/lib/nginx": 0, "/var/log/nginx": 0},
     ),
     "postgres:17": Recipe(
         ['ENTRYPOINT ["docker-entrypoint.sh"]', 'CMD ["postgres"]', f"ENV PGDATA={DATA}", "STOPSIGNAL SIGINT"],

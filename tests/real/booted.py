@@ -20,6 +20,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from meshctl.lab import wires
+from meshctl.lab.homes import Home, home_of
+from meshctl.lab.homes import make as make_home
 from tests.platforms.common import cached, call
 from tests.support import dockers
 from tests.support.crashes import daemons
@@ -252,6 +254,7 @@ class BootedLan:
     """``count`` booted hosts on one LAN, with the packages ``more``. ``prepare``: what is done to each before it boots.
 
     If ``more`` has docker.io, the hosts run the version ``docker``, by default that of MESHD_DOCKER, with its own units.
+    The hosts of ``homes`` are behind NAT instead, and must keep their network namespaces.
     """
 
     def __init__(
@@ -260,6 +263,7 @@ class BootedLan:
         more: Sequence[str] = (),
         prepare: Callable[[BootedHost], None] = lambda host: None,
         docker: int | None = None,
+        homes: Sequence[Home] = (),
     ) -> None:
         self.id = wires.new_id()
         self.scratch = Path(tempfile.mkdtemp(prefix=f"{self.id}-"))
@@ -268,9 +272,15 @@ class BootedLan:
             layers = [base(*more)]
             if "docker.io" in more and (version := docker or dockers.default()) != dockers.VERSIONS[0]:
                 layers.insert(0, dockers.unpacked(version))
-            wires.make_lan(self.id, count)
+            wires.make_lan(self.id, 0)
+            for home in homes:
+                make_home(self.id, home, wires.UNDERLAY_MTU)
             for number in range(1, count + 1):
                 self.hosts.append(BootedHost(self.id, number, layers, self.scratch))
+                if at_home := home_of(homes, number):
+                    self.hosts[-1].address = at_home.address(number)
+                else:
+                    wires.make_host(self.id, number)
                 wires.set_sysctls(self.hosts[-1].ns, NOT_FORWARDING)
             for host in self.hosts:
                 prepare(host)

@@ -76,6 +76,15 @@ def form(lan: BootedLan, package: Path) -> None:
     first.run("meshctl", "network", "create", NETWORK)
 
 
+def start_wireguard_go(host: BootedHost) -> None:
+    """Run the command of docs/routing.md, and wait for the device."""
+    (command,) = re.findall(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/routing.md").read_text())
+    host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
+    digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
+    host.sh(command.replace("01234567", digits))
+    wait_for("its device", lambda: f"mw{digits}" in host.sh("ip link"), UNIT_S)
+
+
 def ask(host: BootedHost, *words: str) -> object:
     """Run ``meshctl -o json WORDS`` and return its document; None where it fails."""
     done = host.run("meshctl", "-o", "json", *words, check=False)

@@ -198,10 +198,4 @@ def _prepare(host: BootedHost) -> None:
 def _load_images(host: BootedHost, folder: Path, docker: int) -> None:
     for number, (name, recipe) in enumerate(RECIPES.items()):
         if ONLY_ON.get(name, host.name) == host.name:
-            with (folder / f"{number}.tar").open("rb") as archive:
-                subprocess.run(
-                    host.argv(*recipe.import_command("-", name, docker)),
-                    stdin=archive,
-                    stdout=subprocess.DEVNULL,
-                    check=True,
-                )
+            recipe.load(host, folder / f"{number}.tar", name, docker)

@@ -3,11 +3,21 @@
 import json
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
-from booted import ROOT, BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, form, knows, state_of, wait_ready
+from booted import BootedHost, BootedLan, wait_for
+from bootedmesh import (
+    NETWORK,
+    UNIT_S,
+    VERSION,
+    Container,
+    ask,
+    form,
+    knows,
+    start_wireguard_go,
+    state_of,
+    wait_ready,
+)
 
 from meshd.config import Settings
 from meshd.hosts.duplicate_id import reset_instructions
@@ -58,15 +68,6 @@ def test_the_manuals_wireguard_go_carries_an_encrypted_network(lan: BootedLan) -
         pytest.skip("needs a kernel without WireGuard")
     first, second = lan.hosts
     advice = "start wireguard-go: see docs/routing.md#wireguard-go"
-    documented = re.search(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/routing.md").read_text())
-    assert documented is not None
-
-    def start_wireguard_go(host: BootedHost) -> None:
-        host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
-        digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
-        host.sh(documented[1].replace("01234567", digits))
-        wait_for("its device", lambda: f"mw{digits}" in host.sh("ip link"), UNIT_S)
-
     assert advice in first.run("meshctl", "network", "create", "safe", "--encrypted", check=False).stderr
     for host in lan.hosts:
         start_wireguard_go(host)
