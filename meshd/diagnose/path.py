@@ -96,9 +96,8 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
         found += _silent_daemons(path)
         found += _untested(path) or _lost_probes(path, found)
     if not endpoint:
-        success = f"{path.source.name} and {target.name} reach each other"
+        success = f"{path.source.name} and {target.name} reach each other{_through(path)}"
         success += "" if path.tunnelled else " on the gossip port; no tunnel was tested"
-        success += _through(path)
     elif path.of(target).answer == "answered":
         success = f"{target.name} answers {target.host_name}"
     else:
