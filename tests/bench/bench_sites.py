@@ -8,16 +8,18 @@ Without an argument, all four parts run, which takes about twenty minutes. Print
 import argparse
 import json
 import random
+import statistics
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchlib import show
+from benchlib import resident_mb, show
 from pairs import MESHD, Pair, compare
 
 from meshctl.lab import wires
+from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
 from tests.lab.labtools import Attached, released_package
 from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
@@ -102,6 +104,16 @@ def sent_bytes(site: Sites) -> int:
     return sum(port["stats64"]["rx"]["bytes"] for port in ports)
 
 
+def per_host(site: Sites, measure: Callable[[Host], float]) -> float:
+    """Return the mean of a figure over the hosts."""
+    return statistics.mean(map(measure, site.hosts))
+
+
+def ruleset_lines(host: Host) -> int:
+    """Return the length of `nft list ruleset`."""
+    return len(host.run("nft", "list", "ruleset").stdout.splitlines())
+
+
 def idle(folder: Path, _: int) -> None:
     """Two clusters without NAT at the same time, of this version and of the last one without relays."""
     with ExitStack() as stack:
@@ -116,12 +128,19 @@ def idle(folder: Path, _: int) -> None:
         time.sleep(30)
         before = {name: sent_bytes(site) for name, site in labs.items()}
         time.sleep(IDLE_S)
-        new, old = (
-            (sent_bytes(site) - before[name]) / IDLE_S / len(site.hosts) for name, site in labs.items()
-        )
-        print(
-            f"idle bytes per host and second: {new:.0f}, and {old:.0f} in {BEFORE_RELAYS}: {new / old:.2f} times"
-        )
+        sent = {name: sent_bytes(site) - before[name] for name, site in labs.items()}
+        costs = {
+            "bytes sent per second": {
+                name: sent[name] / IDLE_S / len(site.hosts) for name, site in labs.items()
+            },
+            "MB of memory": {
+                name: per_host(site, lambda h: resident_mb(h.pid)) for name, site in labs.items()
+            },
+            "lines of nftables": {name: per_host(site, ruleset_lines) for name, site in labs.items()},
+        }
+        for what, found in costs.items():
+            new, old = found.values()
+            print(f"idle, {what}: {new:.0f}, and {old:.0f} in {BEFORE_RELAYS}: {new / old:.2f} times")
 
 
 PARTS: dict[str, Callable[[Path, int], None]] = {
