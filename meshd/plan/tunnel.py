@@ -270,7 +270,8 @@ def _without_endpoint(peer: Peer) -> Peer:
 def _needs_endpoint(peer: Peer, told: Peer, seen: PeerState, relays: Container[bytes]) -> bool:
     if not peer.endpoint:
         return False
-    if not peer.roams and (told.endpoint, told.port, told.source) != (peer.endpoint, peer.port, peer.source):
+    moved = (told.endpoint, told.port, told.source) != (peer.endpoint, peer.port, peer.source)
+    if not peer.roams and (moved or told.roams):  # while the peer roamed, a new endpoint was not written
         return True
     if (seen.endpoint, seen.port) == (peer.endpoint, peer.port):
         return False

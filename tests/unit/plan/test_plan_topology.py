@@ -65,6 +65,13 @@ def test_the_endpoint_of_a_peer_behind_nat_is_left_to_wireguard_once_it_has_answ
     assert written(want, kernel(want, endpoint=b"", port=0)) == {b"b": PUBLIC}
 
 
+def test_a_servers_new_address_is_written_although_gossip_came_from_there_before_its_record():
+    heard = wanted(BEHIND_NAT)
+    hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}
+    recorded = tunnel.wanted(A, b"a", 17947, MARK, hosts, (), Topology(True))
+    assert written(recorded, kernel(wanted(DIRECT)), told=heard) == {b"b": PUBLIC}
+
+
 def test_new_allowed_addresses_keep_a_learned_endpoint():
     before, want = wanted(DIRECT), wanted(Topology(True, relays=frozenset({A})))
     assert written(want, kernel(before, port=40001), told=before) == {b"b": b"", b"c": b""}
