@@ -94,6 +94,7 @@ class Routes:
         }
         before = store.body(Kind.MEMBER, self._me)
         self._has_moved = isinstance(before, MemberFacts) and before.address != self._own.address
+        self._was_hidden = isinstance(before, MemberFacts) and before.hidden
         self._requests = relaychoice.Requests(before.relays if isinstance(before, MemberFacts) else (), now)
         self._heard: dict[HostId, Address] = {}  # the address in use for a peer, once it has sent from there
         self._notable: set[HostId] = set()  # the peers that are hidden, list relays or use another IP version
@@ -441,6 +442,7 @@ class Routes:
             return False
         routes = [link.route for link in self._links.values()]
         hidden, was_hidden = bool(self._early_seen) or any(route.seen for route in routes), self._own.hidden
+        hidden = self._was_hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
         used = {route.relay for route in routes if route.relay}
         relays = self._requests.update(used, self._relays_on_trial(now), now)
         if (hidden, relays) != (was_hidden, self._own.relays):
@@ -449,6 +451,15 @@ class Routes:
             self.check(peer, now)
         before, self.topology, self._stale = self.topology, self._topology(), False
         return before != self.topology
+
+    def _has_only_hidden_peers(self) -> bool:
+        """Return whether hidden hosts remain at another site, and no server reaches this host's own address.
+
+        Then the last server has left, and with it the evidence that this host is behind NAT.
+        """
+        links = (each for each in self._links.items() if not self._is_forgotten(each[0]))
+        paths = {(self._members[peer].facts.hidden, link.route.kind) for peer, link in links}
+        return (True, RELAYED) in paths and (False, RECORDED) not in paths
 
     def own_record_changed(self) -> None:
         """Note that this host has left the cluster, or has changed its mind about relaying."""

@@ -86,6 +86,19 @@ def test_a_host_that_gets_a_public_address_is_no_longer_hidden(seed):
     assert kinds(world, server, one) == {"direct"}
 
 
+def test_homes_stay_hidden_when_their_only_server_leaves_but_a_single_home_does_not(seed):
+    for homes, hidden in (((2, 1), True), ((2,), False)):
+        world, (server,), (one, two), *_ = build(seed, homes=homes)
+        server.node.leave(world.now)
+        world._drain(server)
+        world.run(5)
+        world.power_off(server)
+        world.crash(two)
+        world.boot(two)
+        world.run(TARGET_S)
+        assert [host.node.swim.members[host.id].facts.hidden for host in (one, two)] == [hidden, hidden]
+
+
 def test_a_relay_that_leaves_is_replaced_and_needs_no_tunnel_itself(seed):
     world, servers, (one,), (far,) = build(seed, servers=2, homes=(1, 1))
     (first,) = [host for host in servers if host.id == world.reach(one, far).relay]
