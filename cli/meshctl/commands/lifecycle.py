@@ -79,7 +79,8 @@ def leave(invocation: Invocation, yes: bool) -> None:
     """Remove this host from the cluster.
 
     Its endpoints are removed, its address blocks are transferred to other hosts, and its daemon stops. If
-    it has endpoints, the command lists them and, on a terminal, asks before it continues.
+    it has endpoints, or is the last relay between hosts behind NAT, the command says so and, on a terminal,
+    asks before it continues.
     """
     try:
         cutoff.confirm(invocation, None, yes=yes)

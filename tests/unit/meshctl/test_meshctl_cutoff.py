@@ -74,3 +74,16 @@ def test_a_long_list_is_shortened_and_stays_off_standard_output(daemon, meshctl)
     result = meshctl("leave")
     assert (result.stderr.count("web"), "web" in result.stdout) == (20, False)
     assert "and 5 more" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("second_server", "asked"), [("failed", True), ("alive", False)])
+def test_the_last_relay_between_homes_asks_before_it_leaves(daemon, second_server, asked):
+    members = [
+        {"name": "host1", "state": "alive", "self": True, "relays_for": ["host3", "host4"]},
+        {"name": "host2", "state": second_server},
+        *({"name": name, "state": "alive", "behind_nat": True} for name in ("host3", "host4")),
+    ]
+    daemon.answers |= {"GET /v1/endpoints": (200, []), "GET /v1/members": (200, members)}
+    _, screen, changed = on_terminal(daemon, "leave", "n\n")
+    assert ("relays for host3, host4" in screen, changed) == (asked, not asked)
