@@ -396,12 +396,17 @@ def _sizes(path: Path) -> Iterator[Finding]:
 
 def _path_mtu(path: Path) -> Iterator[Finding]:
     """Check the path MTU although no large probe has failed. A small MTU does not explain other losses."""
-    for each in _compare_mtu(path):
+    # A smaller MTU is normal on the way to a home. `status` reports it if that path also drops fragments.
+    to_home = not path.direct or any(path.of(end).translated for end in (path.source, path.target))
+    for each in _compare_mtu(path, fragments=to_home and bool(path.wireguard_port)):
         yield replace(each, certainty=Certainty.BESIDE) if isinstance(each, Fault) else each
 
 
-def _compare_mtu(path: Path) -> Iterator[Finding]:
-    """Compare the path MTU with the size of the network's encapsulated packets."""
+def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
+    """Compare the path MTU with the size of the network's encapsulated packets.
+
+    With ``fragments``, a path that is too narrow is no fault.
+    """
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
@@ -415,7 +420,9 @@ def _compare_mtu(path: Path) -> Iterator[Finding]:
         if not measured or (measured < needed and path.lossy):  # random loss makes the measurement too low
             continue
         way = f"the path from {end.host_name} to {other.host_name} carries {measured} bytes"
-        if measured < needed:
+        if measured < needed and fragments:
+            yield Passed("mtu", f"{way}; larger packets need fragments", end.host_name, "the path MTU")
+        elif measured < needed:
             # tbf drops packets that exceed its burst size. Other qdiscs drop some packets of any size.
             for host, uplink in _rate_limited(path):
                 yield from causes.traffic_control(host, [uplink], "large packets")

@@ -65,8 +65,17 @@ class MtuWatch:
         paths = {host: path.mtu for host, path in cluster.node.paths.items()}
         alive, name = cluster.alive(), cluster.host_name
         whole_only = {host for host, path in cluster.node.paths.items() if path.fragments is False}
+        indirect = cluster.node.routes.topology.indirect
         wrong = mismatches(
-            cluster.me, alive, cluster.hosts, cluster.networks, paths, name, self._elsewhere, whole_only
+            cluster.me,
+            alive,
+            cluster.hosts,
+            cluster.networks,
+            paths,
+            name,
+            self._elsewhere,
+            whole_only,
+            indirect,
         )
         found = {msgspec.structs.replace(each, text=""): each for each in wrong}
         before, self._found = self._found, found

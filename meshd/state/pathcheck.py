@@ -65,17 +65,21 @@ def mismatches(
     name_of: Callable[[HostId], str],
     elsewhere: int = 0,
     drop_fragments: Collection[HostId] = (),
+    indirect: Collection[HostId] = (),
 ) -> list[Mismatch]:
     """List the MTU problems between this host and other live hosts, in a stable order.
 
     ``paths`` holds the path MTU to each host for which it has been measured. ``elsewhere`` is the smallest
     path MTU that other hosts have measured, or 0. The advised MTU fits all of these paths.
     ``drop_fragments`` holds the hosts whose paths carry no IP fragments.
+
+    The hosts in ``indirect`` are beyond NAT or a relay. Other MTUs are normal there, as on a DSL line, and
+    only encrypted networks get that far. So such a path is reported only if it loses their large packets.
     """
     mine = hosts.get(me)
     if mine is None:
         return []
-    found = _underlay_mismatch(me, mine, [host for host in alive if host != me], hosts, name_of)
+    found = _underlay_mismatch(me, mine, {*alive} - {me, *indirect}, hosts, name_of)
     overlays = [network for network in networks.values() if network.driver == "overlay"]
     if not overlays:
         return found
@@ -88,13 +92,16 @@ def mismatches(
     most = max(map(needs, overlays))
     least = min([elsewhere or most, *(paths[host] for _, host in measured)])
     for there, host in measured:
-        if (carried := paths[host]) >= most:
-            continue
+        carried = paths[host]
         limits = [
             (limit_of(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
             for each in overlays
             if needs(each) > carried
         ]
+        if host in indirect:
+            limits = [each for each in limits if each[0].encrypted and each[0].needs_errors]
+        if not limits:
+            continue
         limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
         needed, takers = needs(worst), "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
         room = limit_of(worst, mine.vtep, least).room

@@ -18,13 +18,20 @@ BLUE = network()
 
 
 def check(
-    *, mtus=(1500, 1500, 1500), paths=(1500, 1500), networks=(BLUE,), alive=(A, B, C), v6=False, whole=()
+    *,
+    mtus=(1500, 1500, 1500),
+    paths=(1500, 1500),
+    networks=(BLUE,),
+    alive=(A, B, C),
+    v6=False,
+    whole=(),
+    far=(),
 ):
     vtep = bytes(16 if v6 else 4)
     hosts = {id_: HostFacts(NAMES[id_], vtep, 4789, mtu) for id_, mtu in zip((A, B, C), mtus, strict=True)}
     measured = {id_: mtu for id_, mtu in zip((B, C), paths, strict=True) if mtu}
     by_id = {n.name.encode() * 4: n for n in networks}
-    return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole)
+    return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole, indirect=far)
 
 
 def test_nothing_is_wrong_where_all_paths_carry_what_the_networks_need():
@@ -59,6 +66,14 @@ def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
 def test_no_network_is_proposed_that_would_be_refused(carried, v6, remedy):
     (found,) = check(paths=(carried, 1500), networks=(network(v6=v6),))
     assert found.text.endswith(remedy)
+
+
+def test_a_dsl_line_to_a_host_behind_nat_is_reported_only_if_it_drops_fragments():
+    encrypted = network("red", mtu=1370, options={"encrypted": "yes"})
+    dsl = {"mtus": (1500, 1500, 9000), "paths": (1500, 1492), "networks": (BLUE, encrypted), "far": {C}}
+    assert check(**dsl) == []
+    (found,) = check(**dsl, whole={C})
+    assert found.text.startswith("the path from host1 to host3 carries 1492 bytes, but network red needs")
 
 
 def test_an_encrypted_network_needs_room_for_wireguard_too():
