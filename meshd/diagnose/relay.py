@@ -16,7 +16,7 @@ from meshd.diagnose.evidence import Question, checked
 from meshd.diagnose.facts import LOSS_MIN, Answer, HexId, Silence
 from meshd.diagnose.known import CONNECT_S, connect
 from meshd.diagnose.path import AWAY, restart_if_hung
-from meshd.diagnose.sites import stream_address
+from meshd.diagnose.sites import lost_relay, stream_address
 from meshd.errors import BadRequest, MeshdError
 from meshd.hosts import queries
 from meshd.kernel.firewall.packetwatch import PROBE_PORT
@@ -178,6 +178,11 @@ async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
             "or it listens on another address or port, or a firewall rejects them"
         )
         return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
+    if answer in SILENT and (relay := lost_relay(tables, node, host)):
+        why = (
+            f"{name} was reached through the relay {relay}, which is down or has left; {name} may be running"
+        )
+        return Silence(why, f"start {relay}, or add another host that both sides reach")
     if answer in SILENT and address.packed.startswith(SITE):  # there is no port that the user could open
         why = f"{name} is off or cut off: it does not answer inside the tunnel"
         return Silence(
@@ -239,7 +244,11 @@ async def _only_port_blocked(tables: Tables, node: Node, clock: Clock, host: Hos
             ends = (tables.hosts[each] for each in (tables.me, host) if each in tables.hosts)
             ports = " and ".join(sorted({str(each.tunnel_port) for each in ends}))
             why = f"{name} does not answer inside the WireGuard tunnel, although its gossip arrives"
-            return Silence(why, f"open UDP port {ports} between the hosts; on {name}: meshctl status", True)
+            remedy = (
+                f"open UDP port {ports} between the hosts, and TCP port {address.port} in {name}'s own "
+                f"firewall; on {name}: meshctl status"
+            )
+            return Silence(why, remedy, True)
         why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
         # Not ``timed_out``, which allows for a frozen daemon: this one still gossips.
         return Silence(why, f"open TCP port {address.port} {there}", host_runs=True)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from meshd import shell
-from meshd.diagnose import backends, collect, paused
+from meshd.diagnose import backends, collect, paused, sites
 from meshd.diagnose.facts import Step
 from meshd.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
 from meshd.diagnose.path import examine, listens_only, not_tried
@@ -144,6 +144,9 @@ def _backend_steps(trace: Trace, failures: dict[EndpointId, str]) -> Iterator[St
         detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""
         if backend.active and backend.state != "ready":
             detail += "; it is used because no backend is ready"
+        route = sites.route(trace.cluster, trace.cluster.node, endpoint.host)
+        if route.relay and trace.source.host == trace.cluster.me.hex():
+            detail += f"; {route.route}"
         yield Step("backend", "ok" if backend.active else "out", detail, host)
     if rest := trace.backends[LISTED_MAX:]:
         yield Step("backend", "unknown", f"{len(rest)} more, of which {sum(b.active for b in rest)} are used")

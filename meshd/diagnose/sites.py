@@ -41,6 +41,12 @@ def is_translated(node: Node, host: HostId) -> bool:
     return bool(node.routes.topology.seen_at.get(host))
 
 
+def lost_relay(tables: Tables, node: Node, host: HostId) -> str:
+    """Return the name of the relay on the last path to a host, if that relay is not alive, or else ""."""
+    relay = node.routes.reach(host).relay if host in tables.members else b""
+    return tables.host_name(relay) if relay and relay not in tables.alive() else ""
+
+
 def route(tables: Tables, node: Node, host: HostId) -> RouteFacts:
     """Describe this host's path to another."""
     if host not in tables.members:

@@ -83,6 +83,7 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
                         host, address, messages.Query(query.name, body)
                     )
         except FAILURES:
+            address = cluster.node.routes.stream_address(host, address)
             raise Unanswered(
                 f"host {called} does not answer at {address} over TCP: the network may block or lose "
                 "packets, or meshd there may be down or too old for queries"

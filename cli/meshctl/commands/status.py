@@ -83,9 +83,13 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
 
 
 def _failed_hosts(members: list[dict[str, Any]]) -> list[str]:
-    """Return each failed host as an argument for a command: its name, or its id if the name is ambiguous."""
+    """Return each failed host as an argument for a command: its name, or its id if the name is ambiguous.
+
+    Hosts behind NAT come last, because they also seem to fail when their relay does.
+    """
     names = [each.get("name") for each in members]
     failed = [each for each in members if each.get("state") == "failed"]
+    failed.sort(key=lambda each: bool(each.get("behind_nat")))
     return [printable(each.get("name" if names.count(each.get("name")) == 1 else "id")) for each in failed]
 
 

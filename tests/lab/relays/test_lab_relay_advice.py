@@ -1,5 +1,6 @@
 """The advice that `status`, `ping` and `trace` print about NAT and relays is followed, and traffic flows."""
 
+import itertools
 import json
 import re
 import shutil
@@ -9,7 +10,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.homes import Home
 from meshctl.lab.host import wait_for
-from tests.lab.sites import RESUMES_S, answers, complaints, reaches, sites, talk
+from tests.lab.sites import RESUMES_S, answers, carries, complaints, member, reaches, sites, talk
 from tests.support.advice import ends, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -85,6 +86,50 @@ def test_a_host_that_is_off_is_named_from_the_server_and_from_another_home(site,
             assert found["remedy"].startswith("see that host3 runs and is online")
             assert not any("passes" in step["detail"] for step in found["steps"])
     recovers(site, *pair)
+
+
+def test_a_host_that_seems_to_fail_with_its_relay_is_not_called_off(site, pair):
+    server, one, _ = site.hosts
+    with site.unplugged(server):
+        printed(one, "failed: host1, host3: to find the cause, run: meshctl ping host1")
+        for asked in (("ping", "host3"), ("trace", "c2", "c3")):
+            found = diagnosis(one, *asked)
+            assert "host3 was reached through the relay host1, which is down" in found["verdict"]
+            assert found["remedy"].startswith("start host1")
+    recovers(site, *pair)
+
+
+def test_a_dsl_line_is_no_problem(site, pair):
+    server, one, _ = site.hosts
+    wires.ip("-n", site.switch(one), "link", "set", "wan", "mtu", "1492")
+    wires.ip("-n", site.lab.lan, "link", "set", "r1", "mtu", "1492")
+    on_server = site.attach(server, "blue", "c1")
+    for host in (server, one):
+        host.json("reload")  # measures the paths
+    wait_for("the measurement", RESUMES_S, lambda: (member(server, one)["path_mtu"] or 1500) < 1500)
+    for other in (on_server, pair[1]):
+        wait_for("large packets", RESUMES_S, lambda other=other: carries(pair[0], other))
+    for host, other in itertools.permutations(site.hosts, 2):
+        assert host.json("ping", other.name)["ok"]
+    recovers(site, on_server, *pair)
+
+
+def test_a_default_drop_on_the_server_and_at_home_needs_only_the_manuals_ports(site, pair):
+    server, one, other = site.hosts
+    on_server = site.attach(server, "blue", "c1")
+    chain = (
+        "type filter hook input priority 0; policy drop; ct state established,related accept; iif lo accept"
+    )
+    for host in (server, other):
+        wires.nft(
+            host.ns, f"table inet mine {{ chain input {{ {chain}; udp dport {{ 7947, 17947 }} accept; }}; }}"
+        )
+    wires.nft(server.ns, "add rule inet mine input tcp dport 7947 accept")
+    assert "accept UDP 4789" in diagnosis(one, "ping", "host1")["remedy"]
+    for host in (server, other):
+        wires.nft(host.ns, "add rule inet mine input udp dport 4789 accept")
+    wires.nft(other.ns, "add rule inet mine input tcp dport 7947 accept")
+    recovers(site, on_server, *pair)
 
 
 @pytest.mark.remedy("no-path")

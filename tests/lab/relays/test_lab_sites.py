@@ -130,6 +130,8 @@ def test_services_and_policy_apply_over_a_relay(site, blue):
         return ask(client.ns, address, 5432, seconds=seconds) == ("db", client.v4)
 
     wait_for("the service answers", RESUMES_S, lambda: served(web) and served(other))
+    traced = first.meshctl("trace", "web", "sql", "--port", "5432").stdout
+    assert "host2 reaches host4 through the relay host1" in traced
     server.json("policy", "allow", "shop", "--from", "web", "--to", "db", "--port", "8000")
     server.json("policy", "isolate", "shop", "--select", "db")
     wait_for("the policy applies", RESUMES_S, lambda: not served(other, SILENCE_S) and not answers(web, db))
