@@ -22,7 +22,7 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Parsed, Seeds, parse_all
 from meshd.node import Node
 from meshd.runtime.cluster import Cluster
-from meshd.storage import files
+from meshd.storage import files, founding
 from meshd.wire import keys
 
 log = structlog.get_logger()
@@ -104,6 +104,7 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     source = cluster.source
     wanted, resolved, named = await in_thread(_read, source)
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
+    told = await in_thread(founding.read, Path(wanted.gossip.keyring))
     notes = (
         [] if named is None else _keyring_notes(cluster.settings, cluster.node, wanted.gossip.keyring, named)
     )
@@ -113,7 +114,8 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     settings = with_changes(cluster.settings, changed)
     logging.configure(settings.log)
     seeds.use(resolved)
-    cluster.node.use_seeds(seeds.addresses)
+    seeds.extra = told.extra_addresses()
+    cluster.node.use_seeds(seeds.to_contact(cluster))
     if token is not None:
         cluster.node.key_exchange.rejoin_with_token(*token, cluster.clock.now())
         admission_checks.update_alarm(cluster)

@@ -4,19 +4,23 @@ Names are resolved repeatedly while no other host is alive, since their addresse
 A resolver that hangs blocks nothing else.
 """
 
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from ipaddress import ip_address
+from pathlib import Path
 
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import GOSSIP_PORT, PEERS_NAMED_MAX, SOLITUDE_TOLD_S
+from meshd.errors import ConfigError
 from meshd.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.seed import Seed, parse
+from meshd.storage import founding
 
 ALARM = AlarmKind("seeds", check="peers")
 UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
@@ -69,6 +73,7 @@ class Seeds:
         self._wake = trio.Event()
         self._alone_since: float | None = None
         self.family = 0
+        self.extra: Sequence[Address] = ()  # from the tokens that `meshctl join` was given after the first
         self.use(parse_all(texts))
 
     def use(self, seeds: Parsed) -> None:
@@ -83,6 +88,17 @@ class Seeds:
         """The seeds' resolved addresses, limited to this host's IP family once that is chosen."""
         found = dict.fromkeys(address for each in self._found.values() for address in each)
         return [address for address in found if self.family in (0, _family(address))]
+
+    def to_contact(self, cluster: Cluster) -> list[Address]:
+        """Return the addresses at which this host looks for its cluster: ``extra``, then the seeds'."""
+        return [*self._usable_extra(cluster), *self.addresses]
+
+    def _usable_extra(self, cluster: Cluster) -> list[Address]:
+        configured, own = self.addresses, cluster.members[cluster.me].address
+        # A cluster's first and only host would take any seed to mean that it has not joined yet.
+        if len(cluster.members) == 1 and all(found == (own,) for found in self._found.values()):
+            return []
+        return [each for each in self.extra if each not in configured and self.family in (0, _family(each))]
 
     def other_than(self, own: Address) -> list[str]:
         """List the seeds that have an address other than ``own``, which is this host's address."""
@@ -146,6 +162,8 @@ class Seeds:
         """
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
         away = [] if met or cluster.alarms.is_active(NAT_REFUSED) else self.other_than(own)
+        if away:
+            away = [*map(str, self._usable_extra(cluster)), *away]
         if not away:
             self._alone_since = None
         elif self._alone_since is None:
@@ -162,10 +180,12 @@ class Seeds:
 
     async def run(self, cluster: Cluster, tell: Callable[[Sequence[Address]], None]) -> None:
         """Keep resolving the seeds' DNS names, and pass the addresses to ``tell`` after each round."""
+        with contextlib.suppress(ConfigError):  # the file was valid a moment ago, when the daemon started
+            self.extra = founding.read(Path(cluster.settings.gossip.keyring)).extra_addresses()
         while True:
             self._wake = trio.Event()
             await self.resolve()
-            tell(self.addresses)
+            tell(self.to_contact(cluster))
             self._update_alarms(cluster)
             looked = trio.current_time()
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:

@@ -4,13 +4,15 @@
 earlier versions did not write it.
 """
 
+import contextlib
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
-from meshd import toml
+from meshd import seed, toml
 from meshd.errors import ConfigError
+from meshd.model import Address
 from meshd.storage import files
 from meshd.wire import keys
 
@@ -30,6 +32,20 @@ class Founding(msgspec.Struct, frozen=True):
     # The addresses of the hosts to contact with the new token, if `meshctl join` was run again on this host.
     # Otherwise empty.
     seeds: tuple[str, ...] = ()
+    # Members' addresses from later tokens, as ADDRESS:PORT, which this host contacts like [gossip] seeds.
+    # Unlike ``seeds``, they do not make it present the key in the keyring file, which may be outdated.
+    extra_seeds: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        self.extra_addresses()
+
+    def extra_addresses(self) -> list[Address]:
+        """Return ``extra_seeds`` as addresses. Raises ValueError."""
+        with contextlib.suppress(ValueError):
+            parsed = [seed.parse(text, 0) for text in self.extra_seeds]
+            if all(each.family and each.port for each in parsed):
+                return [Address(*each) for each in parsed]
+        raise ValueError("extra_seeds: each must be ADDRESS:PORT")
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
         """Return the cluster secret: the stored one, or else the one derived from the ring key ``key``."""

@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshctl.errors import Failed
+from meshctl.errors import Failed, reason
 from meshctl.setup.files import GOSSIP_PORT
 from meshctl.setup.token import Token
 
@@ -36,6 +36,18 @@ class ExistingConfig(NamedTuple):
     def keyring(self) -> Path:
         """The keyring that init or join wrote."""
         return Path(self.gossip.get("keyring", self.path.with_name("keyring")))
+
+    def cluster_toml(self) -> dict[str, Any]:
+        """Read the cluster.toml beside the keyring, which is optional. Raises Failed."""
+        path = self.keyring.with_name("cluster.toml")
+        try:
+            return tomllib.loads(_text(path))
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError) as error:
+            why = reason(error) if isinstance(error, OSError) else error
+            hint = "run as root; if the file is damaged, copy it from another host of this cluster"
+            raise Failed(f"{path} cannot be read: {why}; nothing was changed", hint) from None
 
     def same_cluster(self, token: Token) -> bool:
         """Return whether a token is for this host's cluster, even if the token has a different ring key."""

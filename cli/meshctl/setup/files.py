@@ -14,7 +14,7 @@ import os
 import pwd
 import secrets
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -68,12 +68,12 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
     ]
 
 
-def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
-    told = {"operator": token.operator, "secret": token.secret, "former": list(token.former), "seeds": seeds}
+def _cluster_toml(token: "Token", **seeds: Sequence[str]) -> str:
+    told = {"operator": token.operator, "secret": token.secret, "former": list(token.former), **seeds}
     return "".join(_lines({key: value or None for key, value in told.items()}))
 
 
-def write_token(keyring: Path, token: "Token") -> None:
+def write_token(keyring: Path, token: "Token", extra_seeds: Sequence[str]) -> None:
     """Replace the token of a host that is already set up. Raises Failed.
 
     The token's seeds (addresses of members) go into cluster.toml. Seeds in that file tell the daemon to
@@ -83,17 +83,26 @@ def write_token(keyring: Path, token: "Token") -> None:
     # ring key. Then, if writing the new keyring fails, the new cluster.toml still works with the old keyring.
     token = token._replace(secret=token.cluster_secret)
     texts = {
-        keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),
+        keyring.with_name("cluster.toml"): _cluster_toml(token, seeds=token.seeds, extra_seeds=extra_seeds),
         keyring: token.key + "\n",
     }
+    _replace(keyring.parent, texts)
+
+
+def write_cluster_toml(keyring: Path, content: dict[str, Any]) -> None:
+    """Replace the cluster.toml beside ``keyring``. Raises Failed."""
+    _replace(keyring.parent, {keyring.with_name("cluster.toml"): "".join(_lines(content))})
+
+
+def _replace(directory: Path, texts: Mapping[Path, str]) -> None:
     try:
         for path, text in texts.items():
             with _temporary_file(path, text.encode(), 0o600) as draft:
                 _give_to_daemon(draft)
                 draft.rename(path)
-        _sync(keyring.parent)
+        _sync(directory)
     except OSError as error:
-        raise write_error(keyring.parent, error, "--config-dir") from None
+        raise write_error(directory, error, "--config-dir") from None
 
 
 def toml(tables: dict[str, dict[str, Any]]) -> str:

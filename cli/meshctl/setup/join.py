@@ -20,10 +20,10 @@ from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
-from meshctl.setup.files import GOSSIP_PORT, configuration, write_new, write_token
+from meshctl.setup.files import GOSSIP_PORT, configuration, write_cluster_toml, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, of_first_host
-from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
+from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
 from meshctl.table import first_few
 
 CONFIG_DIR = "/etc/meshd"
@@ -125,8 +125,8 @@ def join(
     """Join this host to the cluster that issued TOKEN.
 
     The command writes meshd.toml and the keyring, starts the daemon if systemd is running, and waits until it
-    sees another member. If this host is already set up for that cluster, only the token is replaced; the
-    configuration and state are kept.
+    sees another member. If this host is already set up for that cluster, its configuration and state are
+    kept. From then on, meshd also tries the token's addresses, and uses the token's key if it is a new one.
 
     If TOKEN is "-", it is read from standard input, up to the first empty line.
     """
@@ -135,16 +135,10 @@ def join(
         raise WrongUsage(what, "meshctl join --help")
     given = decode(" ".join(token)) if token and token != ("-",) else read(token_file or sys.stdin)
     existing = read_existing(config_dir, STATE_DIR)
-    if existing is not None and given.key in existing.keys:
+    changed = False
+    if existing is not None and (given.key in existing.keys or existing.same_cluster(given)):
         existing.check(**own)
-        note("this host is already in that cluster")
-    elif existing is not None and existing.same_cluster(given):
-        existing.check(**own)
-        write_token(existing.keyring, given)
-        # A daemon that is down or starting needs no reload: it reads the new token as it starts.
-        with contextlib.suppress(Unreachable, NotReady):
-            invocation.client.post("reload")
-        note("this host is already set up for that cluster; its token was replaced")
+        changed = _use_later_token(invocation.client, existing, given)
     else:
         existing = None
         check_join(given.seeds, own["bind"], GOSSIP_PORT)
@@ -155,11 +149,54 @@ def join(
             _warn_of_loopback(own["bind"])
     started = start(config_dir)
     with progress("waiting for another member"):
-        seen = _wait_for_others(invocation.client, given, started, existing)
+        seen = _wait_for_others(invocation.client, given, started, existing, again=changed)
     lines = [f"joined: this host sees {first_few(seen)}"] if seen else []
-    document = {**_json_result(config_dir, started), "members": seen}
-    running = started or bool(existing and seen)
+    document = {**_json_result(config_dir, started), "members": seen or []}
+    running = started or (existing is not None and seen is not None)
     invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])
+
+
+def _use_later_token(client: Client, existing: ExistingConfig, given: Token) -> bool:
+    """Give the daemon the token's key and addresses, if they are new, and return whether any was.
+
+    Raises Failed. A key that this host already has is not written, since it may be a former one.
+    """
+    told = existing.cluster_toml()
+    earlier = told.get("extra_seeds", [])
+    added = [each for each in _unknown_seeds(client, existing, given) if each not in earlier]
+    extra_seeds = [*added, *earlier][:SEEDS_MAX]
+    if given.key not in existing.keys:
+        write_token(existing.keyring, given, extra_seeds)
+        done = "this host is already set up for that cluster; its token was replaced"
+    elif added:
+        write_cluster_toml(existing.keyring, {**told, "extra_seeds": extra_seeds})
+        done = f"this host is already in that cluster; meshd now also tries {', '.join(added)}"
+    else:
+        note("this host is already in that cluster")
+        return False
+    # A daemon that is down or starting needs no reload: it reads the files as it starts.
+    with contextlib.suppress(Unreachable, NotReady):
+        client.post("reload")
+    note(done)
+    return True
+
+
+def _unknown_seeds(client: Client, existing: ExistingConfig, given: Token) -> list[str]:
+    """Return the token's addresses that belong to no known member and are not in [gossip] seeds."""
+    unknown = [each for each in given.seeds if each not in existing.gossip.get("seeds", ())]
+    members = []
+    if unknown:
+        with contextlib.suppress(Unreachable, NotReady):
+            members = client.get("members")
+    # The token of a cluster's first and only host is its own, whichever address it had at the time.
+    if existing.first and len(members) < 2:
+        return []
+    known = {_address_of(each) for each in members if each.get("state") != "left"}
+    return [each for each in unknown if each not in known]
+
+
+def _address_of(member: dict[str, Any]) -> str:
+    return seed(member.get("address", ""), member.get("port"))
 
 
 def seed(address: str, port: int | None) -> str:
@@ -313,13 +350,14 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
 
 
 def _wait_for_others(
-    client: Client, given: Token, started: bool, existing: ExistingConfig | None
-) -> list[str]:
+    client: Client, given: Token, started: bool, existing: ExistingConfig | None, *, again: bool
+) -> list[str] | None:
     """Wait until another member is alive, and return the names of the other live members.
 
-    Raises Failed after SEEN_WITHIN_S. In two cases this returns at once, possibly with an empty list. The
-    first is that no daemon was started and none answers. The second is that this host already had the token's
-    ring key, and either knows other members or created the cluster.
+    Raises Failed after SEEN_WITHIN_S. Returns None if no daemon was started and none answers.
+
+    ``again`` means that an existing host got a new key or new addresses, so a member counts only once it is
+    heard anew. Otherwise, an existing host that knows other members or created the cluster does not wait.
     """
     until = time.monotonic() + SEEN_WITHIN_S
     while True:
@@ -332,14 +370,15 @@ def _wait_for_others(
                 _check_nat(client)
         except Unreachable:
             if not started:
-                return []
+                return None
         except NotReady:
             pass
         others = [member for member in found if not member.get("self")]
-        again = existing is not None and given.key not in existing.keys
         heard = [member for member in others if not again or _heard_since(member, until - SEEN_WITHIN_S)]
         alive = [str(member["name"]) for member in heard if member.get("state") == "alive"]
         if alive or (existing is not None and not again and (others or (found and existing.first))):
+            if others and not alive:
+                warn("no other member is reachable now, and meshd keeps trying; see: meshctl status")
             return alive
         if time.monotonic() >= until:
             raise Failed(

@@ -102,7 +102,7 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
 
     host.node.use_seeds, host.node.measure_paths = does("seeds"), does("paths")
     host.features.hosts.seeds, host.gossip.pump = (
-        SimpleNamespace(use=does("names"), addresses=[]),
+        SimpleNamespace(use=does("names"), to_contact=lambda _: []),
         does("pump"),
     )
     host.features.hosts.own_address = SimpleNamespace(changed=does("address"))
@@ -191,3 +191,18 @@ async def test_a_keyring_file_that_differs_from_the_live_ring_is_noted(host, tmp
     assert [note.partition(": ")[0] for note in (await host.features.hosts.reload()).notes] == [
         f"{tmp_path}/keyring {note}" for note in notes
     ]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "contacted"),
+    [('["192.0.2.2"]', ["192.0.2.9", "192.0.2.2"]), ("[]", [])],
+    ids=["joining", "first"],
+)
+async def test_a_later_tokens_addresses_are_contacted_except_by_the_only_host(
+    host, tmp_path, seeds, contacted
+):
+    host.source.write_text(f"{host.source.read_text()}seeds = {seeds}")
+    (tmp_path / "cluster.toml").write_text('extra_seeds = ["192.0.2.9:7947", "[2001:db8::9]:7947"]')
+    host.features.hosts.seeds.family = 4
+    await host.features.hosts.reload()
+    assert [address.host for address in host.used[-1]] == contacted

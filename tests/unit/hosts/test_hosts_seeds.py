@@ -7,6 +7,7 @@ import threading
 import pytest
 import trio
 
+from meshd import config
 from meshd.config import SOLITUDE_TOLD_S
 from meshd.hosts.seeds import (
     AGAIN_S,
@@ -245,3 +246,13 @@ async def test_the_alarm_about_silent_seeds_ends_soon_after_a_peer_answers(autoj
         await trio.sleep(AGAIN_S)
         assert UNANSWERED.code not in host.alarms
         nursery.cancel_scope.cancel()
+
+
+async def test_a_later_tokens_addresses_are_contacted_after_a_restart(tmp_path, autojump_clock):
+    host, _ = World(2).hosts
+    host.settings = config.parse(f'[gossip]\nkeyring = "{tmp_path}/keyring"', "meshd.toml")
+    (tmp_path / "cluster.toml").write_text('extra_seeds = ["192.0.2.9:7947"]')
+    told = []
+    with trio.move_on_after(1):
+        await Seeds([]).run(host, told.extend)
+    assert told == [Address("192.0.2.9", 7947)]

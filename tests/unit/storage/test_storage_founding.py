@@ -31,3 +31,10 @@ def test_a_value_that_is_not_32_bytes_in_hex_is_named(tmp_path, field, value):
     with pytest.raises(ConfigError, match=rf"cluster\.toml: .*{field}.*; nothing was started") as caught:
         founding.read(tmp_path / "keyring")
     assert "from another host" in caught.value.hint
+
+
+@pytest.mark.parametrize("seed", ["host1:7947", "192.0.2.1", "::1"])
+def test_an_extra_seed_that_is_no_address_and_port_is_refused(tmp_path, seed):
+    (tmp_path / "cluster.toml").write_text(f'extra_seeds = ["{seed}"]')
+    with pytest.raises(ConfigError, match="extra_seeds: each must be ADDRESS:PORT"):
+        founding.read(tmp_path / "keyring")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshctl.setup import join
 from meshctl.setup.existing_config import read_existing
 from meshctl.setup.token import Token, decode, encode, new_key
 from meshd.hosts.admission_checks import read_token
@@ -179,5 +180,75 @@ def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_conf
     assert written(etc) == before, "a token of another cluster changes nothing"
     assert meshctl("join", encode(later), "--config-dir", str(etc)).exit_code == 0
     assert written(etc)["meshd.toml"] == before["meshd.toml"]
-    assert founding.read(etc / "keyring") == Founding(later.operator, secret, later.former, later.seeds)
+    assert founding.read(etc / "keyring") == Founding(
+        later.operator, secret, later.former, later.seeds, later.seeds
+    )
     assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("192.0.2.9", 7947)])
+
+
+MOVED = Token(("192.0.2.9:7947",), KEY)
+SERVER = {"name": "host1", "address": "192.0.2.1", "port": 7947, "state": "failed", "self": False}
+BACK = {**SERVER, "address": "192.0.2.9", "state": "alive", "last_seen_s": 0.0}
+
+
+def runs(daemon, before, after=None):
+    """Make the daemon list the peers ``before``, and ``after`` once it has been reloaded."""
+
+    def members(_):
+        return 200, [ME, *(after if after and "POST /v1/reload" in daemon.asked() else before)]
+
+    daemon.answers |= {
+        "GET /v1/members": members,
+        "GET /v1/status": (200, {"join_refusal": None}),
+        "POST /v1/reload": (200, {}),
+    }
+
+
+@pytest.mark.parametrize(
+    ("command", "known"), [(["join", TOKEN], []), (["join", TOKEN], [SERVER]), (["init"], [SERVER])]
+)
+def test_a_token_with_a_known_key_adds_its_addresses_and_changes_nothing_else(
+    meshctl, request, etc, command, known
+):
+    meshctl(*command, "--bind", "127.0.0.1", "--config-dir", str(etc))
+    before, told = written(etc), founding.read(etc / "keyring")
+    token = encode(MOVED._replace(key=before["keyring"].strip()))
+    runs(request.getfixturevalue("daemon"), known, [BACK])
+    result = meshctl("join", token, "--config-dir", str(etc))
+    assert (result.exit_code, result.stdout) == (0, "meshd runs\njoined: this host sees host1\n")
+    assert result.stderr.endswith("already in that cluster; meshd now also tries 192.0.2.9:7947\n")
+    assert founding.read(etc / "keyring") == Founding(told.operator, extra_seeds=MOVED.seeds)
+    assert all(written(etc)[name] == before[name] for name in ("keyring", "meshd.toml"))
+    assert read_token(etc / "keyring") is None, "the keyring file's key may be outdated, and is not presented"
+
+
+def test_added_addresses_outlast_earlier_tokens_and_a_new_key(meshctl, etc):
+    for token in (TOKEN, encode(MOVED)):
+        meshctl("join", token, "--config-dir", str(etc))
+    before = written(etc)
+    for token in (TOKEN, encode(MOVED)):
+        result = meshctl("join", token, "--config-dir", str(etc))
+        assert (result.exit_code, result.stderr) == (0, "note: this host is already in that cluster\n")
+        assert written(etc) == before
+    later = Token(("192.0.2.8:7947",), new_key(b"l" * 34), secret=MOVED.cluster_secret)
+    meshctl("join", encode(later), "--config-dir", str(etc))
+    assert founding.read(etc / "keyring").extra_seeds == (*later.seeds, *MOVED.seeds)
+
+
+def test_a_token_with_the_addresses_of_known_members_changes_nothing(meshctl, request, etc):
+    meshctl("join", TOKEN, "--config-dir", str(etc))
+    before, daemon = written(etc), request.getfixturevalue("daemon")
+    runs(daemon, [{**BACK, "state": "failed"}])
+    result = meshctl("join", encode(MOVED), "--config-dir", str(etc))
+    assert (result.exit_code, result.stdout, written(etc)) == (0, "meshd runs\n", before)
+    assert "no other member is reachable now" in result.stderr
+    assert "POST /v1/reload" not in daemon.asked()
+
+
+def test_new_addresses_are_no_success_until_a_member_is_heard_again(meshctl, request, etc, monkeypatch):
+    monkeypatch.setattr(join, "SEEN_WITHIN_S", 0.0)
+    meshctl("join", TOKEN, "--config-dir", str(etc))
+    runs(request.getfixturevalue("daemon"), [{**SERVER, "state": "alive", "last_seen_s": 3600.0}])
+    result = meshctl("join", encode(MOVED), "--config-dir", str(etc))
+    assert result.exit_code == 1
+    assert "UDP and TCP to 192.0.2.9:7947" in result.stderr

@@ -534,7 +534,9 @@ def test_join_does_not_wait_for_a_daemon_that_refuses(daemon, meshctl):
 def test_join_again_waits_while_the_host_knows_too_little(daemon, meshctl, clock, monkeypatch, first, reply):
     monkeypatch.setattr(join, "time", clock)
     token = encode(decode(meshctl("init").stdout) if first else CARRIED)
-    replies = iter([(200, [ME, OTHER]), reply, (200, [ME, OTHER])])
+    joined = (200, [{**ME, "address": "192.0.2.7"}, OTHER])
+    # The first host has no seeds, so each join also asks whether it knows the token's address.
+    replies = iter([joined, joined, reply, reply, joined] if first else [joined, reply, joined])
     daemon.answers |= {"GET /v1/members": lambda _: next(replies, b""), **NOT_REFUSED}
     for _ in range(2):
         assert meshctl("join", token).stdout.endswith("joined: this host sees host1\n")
