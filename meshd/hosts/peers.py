@@ -71,10 +71,20 @@ class NoPeersWatch:
         self._since: float | None = None
 
     def check(self, cluster: Cluster) -> Alarm | None:
-        """Return an alarm if this host knows peers, but none of them has been alive for SOLITUDE_TOLD_S."""
+        """Return an alarm if this host knows peers, but none of them has been alive for SOLITUDE_TOLD_S.
+
+        If this host is behind NAT and knows peers that are not, only those count: it reaches other sites
+        through them.
+        """
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
-        if not others or len(cluster.alive()) > 1:
+        alive = {*cluster.alive()} - {cluster.me}
+        servers = [member for member in others if mine.facts.hidden and not member.facts.hidden]
+        lost = "none of the other hosts is reachable"
+        if servers and alive:
+            others, alive = servers, alive & {member.id for member in servers}
+            lost = "this host is behind NAT, and no host that is not behind NAT is reachable"
+        if not others or alive:
             self._since = None
             return None
         now = cluster.clock.now()
@@ -84,10 +94,14 @@ class NoPeersWatch:
             return None
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
         forget = shell.forget(others[0].facts.name) if len(others) == 1 else shell.forget()
+        moved = (
+            "if a server has a new address, run `meshctl token` there, then run here: meshctl join TOKEN"
+            if servers
+            else "if they all have new addresses or a new port, "
+            "put the current address of one in [gossip] seeds, then meshctl reload"
+        )
         hint = (
-            "if they are running, check that UDP and TCP to them are open; "
-            "if they all have new addresses or a new port, "
-            "put the current address of one in [gossip] seeds, then meshctl reload; "
+            f"if they are running, check that UDP and TCP to them are open; {moved}; "
             f"if they are permanently off: {forget}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
@@ -96,4 +110,4 @@ class NoPeersWatch:
                 f"; {min(twins)} has the same address as this host, {mine.address.host}: "
                 "change one of the two"
             )
-        return ALONE(f"none of the other hosts is reachable: {names}", hint)
+        return ALONE(f"{lost}: {names}", hint)

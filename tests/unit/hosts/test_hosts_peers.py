@@ -117,6 +117,23 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     )
 
 
+@pytest.mark.parametrize(
+    ("down", "lost"),
+    [([0], "no host that is not behind NAT is reachable: host1; "), ([0, 2], "reachable: host1, host3; "), ([2], "")],
+)  # fmt: skip
+def test_a_host_behind_nat_that_has_lost_its_server_is_told_of_a_new_token(down, lost):
+    world = World(3)
+    here, solitude = world.hosts[1], NoPeersWatch()
+    for host in world.hosts[1:]:
+        here.knows(host.me, Rank.ALIVE, msgspec.structs.replace(here.members[host.me].facts, hidden=True))
+    world.down |= {world.hosts[number].me for number in down}
+    solitude.check(here)
+    world.time += SOLITUDE_TOLD_S
+    said = text_of(solitude.check(here))
+    assert lost in said
+    assert ("meshctl join TOKEN" in said) == bool(said) == bool(lost)
+
+
 def test_a_host_that_hears_one_other_is_never_lonely():
     one, _ = (world := World(2)).hosts
     solitude = NoPeersWatch()
