@@ -21,6 +21,7 @@ from meshd.node import Node
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
+from meshd.state.internet import is_public
 from meshd.storage import files, founding
 from meshd.wire import keys
 from meshd.wire.key_exchange import Answer
@@ -128,13 +129,27 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
         return _rejoin_alarm(
             f"{source} uses a key that this host does not have, so this host's key may be outdated"
         )
-    seeds = [str(address) for address in node.hello_schedule.seeds if address != node.hello_schedule.own]
-    if knows_nobody and seeds:
-        return _rejoin_alarm(
-            f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd "
-            "runs there and UDP and TCP are open both ways, this host's token is outdated"
-        )
-    return None
+    own = node.hello_schedule.own
+    seeds = [address for address in node.hello_schedule.seeds if address != own]
+    return _silent_seeds_alarm(own, seeds) if knows_nobody and seeds else None
+
+
+def _silent_seeds_alarm(own: Address, seeds: list[Address]) -> Alarm:
+    """Return the alarm of a new host that no seed has answered. `meshctl join` gives the same advice."""
+    summary = f"this host was never admitted: no seed has answered ({', '.join(map(str, seeds[:3]))})"
+    outdated = "if meshd runs there and UDP and TCP are open both ways, this host's token is outdated"
+    if any(is_public(each.packed) or ip_address(each.host).is_loopback for each in seeds):
+        return _rejoin_alarm(f"{summary}; {outdated}")
+    here = f'add "{own}"' if is_public(own.packed) else "set [gossip] advertise to it here, add it"
+    return REFUSED(
+        f"{summary}, and a private address works only within its own network",
+        f"within that network, {outdated}; "
+        f"if only this host has a public address, {here} to [gossip] seeds on a member, "
+        "and reload meshd with `meshctl reload`; "
+        "if a member has a public address, set [gossip] advertise to it there, run `meshctl reload` and "
+        "`meshctl token` there, then run here",
+        remedy=JOIN,
+    )
 
 
 def _rejoin_alarm(summary: str) -> Alarm:

@@ -51,11 +51,17 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
             raise WrongUsage("--once and --expires apply only when creating a token", "meshctl token --help")
         return
     client = ctx.obj.client
+    hidden = own_key and any(each.get("self") and each.get("behind_nat") for each in client.get("members"))
     if own_key:
         _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
     else:
         answer = client.get("token")
     made = from_daemon(answer)
+    if hidden:
+        warn(
+            f"this host is behind NAT, so the token works only on its LAN ({', '.join(made.seeds)}); "
+            "to join a host elsewhere, create the token on a host that is not behind NAT"
+        )
     text = encode(made)
     document = {"token": text, "join": f"meshctl join {text}", "seeds": answer["seeds"], "id": _id_of(made)}
     ctx.obj.emit(document, lambda: [text])

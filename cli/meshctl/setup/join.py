@@ -22,7 +22,7 @@ from meshctl.setup import systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
 from meshctl.setup.files import GOSSIP_PORT, configuration, write_cluster_toml, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
-from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, of_first_host
+from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, is_private, of_first_host
 from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
 from meshctl.table import first_few
 
@@ -349,6 +349,26 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
     return member.get("last_seen_s") is not None and member["last_seen_s"] < time.monotonic() - since
 
 
+def _silence_hint(given: Token, members: list[dict[str, Any]]) -> str:
+    """Say what to do if none of the token's addresses answers. The daemon's alarm gives the same advice."""
+    check = (
+        f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
+        "the key was not rotated after the token was created"
+    )
+    if not all(map(is_private, given.seeds)):
+        return check
+    own = next((_address_of(each) for each in members if each.get("self")), None)
+    here = f'add "{own}"' if own and not is_private(own) else "set [gossip] advertise to it here, add it"
+    return (
+        "the token has only private addresses, which work only within their own network\n"
+        f"within that network, {check}\n"
+        f"if only this host has a public address, {here} to [gossip] seeds on a member, "
+        "and reload meshd with `meshctl reload`\n"
+        "if a member has a public address, set [gossip] advertise to it there, run `meshctl reload` and "
+        "`meshctl token` there, then run here: meshctl join TOKEN"
+    )
+
+
 def _wait_for_others(
     client: Client, given: Token, started: bool, existing: ExistingConfig | None, *, again: bool
 ) -> list[str] | None:
@@ -384,7 +404,6 @@ def _wait_for_others(
             raise Failed(
                 f"no other member was seen within {SEEN_WITHIN_S:.0f} s; "
                 "the files are written and meshd keeps trying",
-                f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
-                "the key was not rotated after the token was created",
+                _silence_hint(given, found),
             )
         time.sleep(LOOK_EVERY_S)

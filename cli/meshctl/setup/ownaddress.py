@@ -19,6 +19,8 @@ ELSEWHERE = ("192.0.0.8", "100::1")
 """Addresses that no host has (RFC 7600, RFC 6666), so only a default route matches them."""
 INWARD = ("dummy", "vxlan")
 """Link kinds whose addresses other hosts cannot reach."""
+PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
+"""The prefixes for LANs and carrier-grade NAT. ``ipaddress.is_private`` differs between Python versions."""
 
 BIND = Value("address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text))
 """An address of this host, or the name of the interface that has it."""
@@ -35,6 +37,12 @@ class ChosenAddress(NamedTuple):
 def is_interface(text: str) -> bool:
     """Return whether ``text`` is an interface name rather than an address: it has letters but no colons."""
     return ":" not in text and any(c.isalpha() for c in text)
+
+
+def is_private(seed: str) -> bool:
+    """Return whether the address in ADDRESS:PORT is reachable only within its own network."""
+    ip, _ = address_and_port(seed)
+    return any(ip in ipaddress.ip_network(prefix) for prefix in PRIVATE)
 
 
 def of_first_host(bind: str | None) -> ChosenAddress:

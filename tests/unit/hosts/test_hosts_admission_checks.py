@@ -68,6 +68,23 @@ def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp
     assert said(host) == ""
 
 
+@pytest.mark.parametrize(
+    ("seeds", "own", "advice"),
+    [
+        (["192.168.1.2", "fd00::2"], "192.0.2.1", 'add "192.0.2.1:7947" to [gossip] seeds'),
+        (["172.31.0.11"], "192.168.1.2", "set [gossip] advertise to it here"),
+        (["192.168.1.2", "192.0.2.9"], "192.0.2.1", ""),
+    ],
+)
+def test_a_host_whose_silent_seeds_are_all_private_says_so(tmp_path, seeds, own, advice):
+    (host,) = keyed(tmp_path, 1)
+    host.node.hello_schedule.own = Address(own, 7947)
+    host.node.use_seeds([Address(each, 7947) for each in seeds])
+    host.world.time += admission_checks.UNANSWERED_S
+    assert ("private address" in said(host)) == ("advertise to it there" in said(host)) == bool(advice)
+    assert advice in said(host)
+
+
 @pytest.mark.parametrize(("source", "outdated"), [("192.0.2.2", True), ("192.0.2.9", False)])
 def test_a_host_that_cannot_read_a_member_says_that_its_key_may_be_outdated(tmp_path, source, outdated):
     host, _ = keyed(tmp_path, 2)

@@ -370,6 +370,25 @@ def test_join_gives_up_with_the_seeds_and_keeps_the_files(daemon, meshctl, tmp_p
     assert names(tmp_path / "etc") == ["keyring", "meshd.toml"]
 
 
+@pytest.mark.parametrize(
+    ("seeds", "own", "advice"),
+    [
+        (("192.168.1.2:7947", "[fd00::2]:7947"), "192.0.2.7", 'add "192.0.2.7:7947" to [gossip] seeds'),
+        (("172.31.0.11:7947",), "192.168.1.2", "set [gossip] advertise to it here"),
+        (("192.168.1.2:7947", "192.0.2.1:7947"), "192.0.2.7", ""),
+    ],
+)
+def test_join_says_when_the_token_has_only_private_addresses(
+    daemon, meshctl, monkeypatch, seeds, own, advice
+):
+    monkeypatch.setattr(join, "SEEN_WITHIN_S", 0.0)
+    monkeypatch.setattr(join, "check_join", lambda *_: None)
+    daemon.answers |= {"GET /v1/members": (200, [{**ME, "address": own, "port": 7947}]), **NOT_REFUSED}
+    said = meshctl("join", encode(Token(seeds, KEY))).stderr
+    assert ("only private addresses" in said) == ("advertise to it there" in said) == bool(advice)
+    assert advice in said
+
+
 @pytest.fixture
 def systemctl(tmp_path, monkeypatch, booted):
     """A systemctl that writes down how it was called; it stands for systemd, which does not run everywhere."""
@@ -489,9 +508,29 @@ INVITED = CARRIED._replace(operator="a" * 64, secret="b" * 64)
     ],
 )
 def test_a_token_for_one_host_or_for_a_time_is_an_invitation(daemon, meshctl, flags, once, seconds):
-    daemon.answers["POST /v1/invitations"] = (201, INVITED._asdict())
+    daemon.answers |= {"POST /v1/invitations": (201, INVITED._asdict()), "GET /v1/members": (200, [ME])}
     assert decode(meshctl("token", *flags).stdout) == INVITED
-    assert [request.body for request in daemon.requests] == [{"once": once, "expires_s": seconds}]
+    assert [each.body for each in daemon.requests if each.body] == [{"once": once, "expires_s": seconds}]
+
+
+@pytest.mark.parametrize(
+    ("flags", "hidden", "warned"),
+    [
+        (["--once"], True, True),
+        (["--expires", "1h"], True, True),
+        (["--once"], False, False),
+        ([], True, False),
+    ],
+)
+def test_an_invitation_from_behind_nat_comes_with_a_warning(daemon, meshctl, flags, hidden, warned):
+    daemon.answers |= {
+        "POST /v1/invitations": (201, INVITED._asdict()),
+        "GET /v1/token": (200, INVITED._asdict()),
+        "GET /v1/members": (200, [{**OTHER, "behind_nat": True}, {**ME, "behind_nat": hidden}]),
+    }
+    result = meshctl("token", *flags)
+    assert (result.exit_code, result.stdout) == (0, f"{encode(INVITED)}\n")
+    assert ("works only on its LAN" in result.stderr) == warned
 
 
 def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
