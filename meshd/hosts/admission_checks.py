@@ -138,7 +138,8 @@ def _silent_seeds_alarm(own: Address, seeds: list[Address]) -> Alarm:
     """Return the alarm of a new host that no seed has answered. `meshctl join` gives the same advice."""
     summary = f"this host was never admitted: no seed has answered ({', '.join(map(str, seeds[:3]))})"
     outdated = "if meshd runs there and UDP and TCP are open both ways, this host's token is outdated"
-    if any(is_public(each.packed) or ip_address(each.host).is_loopback for each in seeds):
+    is_near = any(each.packed[:2] == own.packed[:2] for each in seeds)  # probably the same private network
+    if is_near or any(is_public(each.packed) or ip_address(each.host).is_loopback for each in seeds):
         return _rejoin_alarm(f"{summary}; {outdated}")
     here = f'add "{own}"' if is_public(own.packed) else "set [gossip] advertise to it here, add it"
     return REFUSED(

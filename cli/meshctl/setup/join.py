@@ -22,7 +22,15 @@ from meshctl.setup import systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
 from meshctl.setup.files import GOSSIP_PORT, configuration, write_cluster_toml, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
-from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, is_private, of_first_host
+from meshctl.setup.ownaddress import (
+    BIND,
+    ChosenAddress,
+    check_join,
+    is_interface,
+    is_near,
+    is_private,
+    of_first_host,
+)
 from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
 from meshctl.table import first_few
 
@@ -355,9 +363,9 @@ def _silence_hint(given: Token, members: list[dict[str, Any]]) -> str:
         f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
         "the key was not rotated after the token was created"
     )
-    if not all(map(is_private, given.seeds)):
-        return check
     own = next((_address_of(each) for each in members if each.get("self")), None)
+    if not all(map(is_private, given.seeds)) or (own and any(is_near(own, each) for each in given.seeds)):
+        return check
     here = f'add "{own}"' if own and not is_private(own) else "set [gossip] advertise to it here, add it"
     return (
         "the token has only private addresses, which work only within their own network\n"

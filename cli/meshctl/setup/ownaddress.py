@@ -45,6 +45,11 @@ def is_private(seed: str) -> bool:
     return any(ip in ipaddress.ip_network(prefix) for prefix in PRIVATE)
 
 
+def is_near(one: str, other: str) -> bool:
+    """Return whether two ADDRESS:PORT pairs share 16 bits, and so are probably in one network."""
+    return address_and_port(one)[0].packed[:2] == address_and_port(other)[0].packed[:2]
+
+
 def of_first_host(bind: str | None) -> ChosenAddress:
     """Choose the address of a cluster's first host.
 

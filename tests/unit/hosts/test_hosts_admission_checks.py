@@ -73,6 +73,7 @@ def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp
     [
         (["192.168.1.2", "fd00::2"], "192.0.2.1", 'add "192.0.2.1:7947" to [gossip] seeds'),
         (["172.31.0.11"], "192.168.1.2", "set [gossip] advertise to it here"),
+        (["10.0.1.2"], "10.0.2.2", ""),
         (["192.168.1.2", "192.0.2.9"], "192.0.2.1", ""),
     ],
 )

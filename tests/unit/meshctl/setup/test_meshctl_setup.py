@@ -375,6 +375,7 @@ def test_join_gives_up_with_the_seeds_and_keeps_the_files(daemon, meshctl, tmp_p
     [
         (("192.168.1.2:7947", "[fd00::2]:7947"), "192.0.2.7", 'add "192.0.2.7:7947" to [gossip] seeds'),
         (("172.31.0.11:7947",), "192.168.1.2", "set [gossip] advertise to it here"),
+        (("10.0.1.2:7947",), "10.0.2.2", ""),
         (("192.168.1.2:7947", "192.0.2.1:7947"), "192.0.2.7", ""),
     ],
 )
