@@ -38,6 +38,7 @@ def test_another_relay_takes_over_when_the_first_loses_power(tmp_path):
         talk(*pair, seconds=30)
 
 
+@pytest.mark.guest
 def test_a_cut_link_between_servers_is_relayed_until_it_works_again(tmp_path):
     with sites(tmp_path, 3, ()) as site:
         one, other, third = site.hosts
