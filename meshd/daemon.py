@@ -155,10 +155,9 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await cluster.reconciler.start()
         nursery.start_soon(cluster.reconciler.run)
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
-        for task in cluster.hooks.tasks:
-            nursery.start_soon(task)
-        jobs = [Job(cni.catch_up), *cluster.hooks.jobs]
-        nursery.start_soon(housekeeping.run, jobs, cluster.node.in_sync, cluster.activity)
+        cluster.hooks.start_tasks(cluster.tasks.spawn)
+        cluster.hooks.jobs.insert(0, Job(cni.catch_up))
+        nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync, cluster.activity)
         await cni.catch_up()
         _release_freed_memory()
         cluster.ready = True

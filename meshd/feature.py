@@ -1,13 +1,15 @@
 """How a package declares what it adds to the daemon. features.py builds all features."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from meshd.http.route import Route
-from meshd.ondemand import Deferred
-from meshd.runtime.hooks import Hooks
+from meshd.ondemand import Deferred, import_for
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Update
 
 F = TypeVar("F")
+P = TypeVar("P", bound="Part")
 
 
 class Metric(NamedTuple, Generic[F]):
@@ -36,6 +38,50 @@ class Feature:
     def hooks(self) -> Iterator[Hooks]:
         """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""
         yield from ()
+
+
+class Part(Protocol):
+    """Some of a feature's objects, with their hooks."""
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Yield the functions that the daemon calls."""
+
+
+class LazyPart(Generic[P]):
+    """A part of a feature that has no imports, tasks or periodic jobs until a record or a request needs it.
+
+    ``build`` imports and creates the part. ``needed_by`` maps record kinds to functions that say whether a
+    record's body needs it. ``Cluster.add_hooks`` lists the limits on the part's hooks.
+    """
+
+    def __init__(
+        self, cluster: Cluster, build: Callable[[], P], needed_by: Mapping[int, Callable[[Any], object]]
+    ) -> None:
+        self._cluster, self._build, self._needed_by = cluster, build, needed_by
+        self._part: P | None = None
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Yield the part's hooks if a stored record needs it. Otherwise watch for such a record."""
+        store = self._cluster.store
+        if any(needs(item.body) for kind, needs in self._needed_by.items() for item in store.live(kind)):
+            self._part = self._build()
+            yield from self._part.hooks()
+        else:
+            yield Hooks(on_record=dict.fromkeys(self._needed_by, self._record_changed))
+
+    async def get(self) -> P:
+        """Return the part. The first call adds it to the running daemon."""
+        if self._part is None:
+            await import_for(self._build)
+        if self._part is None:  # another task may have built it during the import
+            self._part = self._build()
+            for hooks in self._part.hooks():
+                self._cluster.add_hooks(hooks)
+        return self._part
+
+    def _record_changed(self, change: Update) -> None:
+        if self._part is None and change.body is not None and self._needed_by[change.key.kind](change.body):
+            self._cluster.tasks.background(self.get)
 
 
 async def load_routes(entries: Iterable[Route | Deferred[Route]]) -> list[Route]:

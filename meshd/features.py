@@ -106,7 +106,7 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         endpoints.adoption,
         services.ctx,
         services.declarations,
-        clients.ctx,
+        clients.part,
         kubernetes.verdicts,
     )
     judges = [policy.judge, kubernetes.verdicts.judge]

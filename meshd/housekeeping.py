@@ -24,21 +24,23 @@ every network and endpoint, so with 1,000 of them a fixed interval would constan
 
 
 async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: Activity) -> None:
-    """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'."""
-    polling = [(number, job.polls) for number, job in enumerate(jobs) if job.polls is not None]
-    full_round_at = trio.current_time()
-    last_run = [full_round_at] * len(jobs)
+    """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'.
+
+    The caller may append to ``jobs`` at any time.
+    """
+    started_at = full_round_at = trio.current_time()
+    last_run: dict[int, float] = {}
     rest, cost = HOUSEKEEPING_S, 0.0
     while True:
         await trio.sleep_until(wakeups.after(rest))
         now, used = trio.current_time(), time.process_time()
         if activity.is_quiet and now + rest - full_round_at <= QUIET_S + wakeups.SHIFT_S and in_sync(now):
-            due = [number for number, polls in polling if polls()]
+            due = [number for number, job in enumerate(jobs) if job.polls and job.polls()]
         else:
             due, full_round_at = [*range(len(jobs))], now
         for number in due:
             job = jobs[number]
-            if now - last_run[number] >= job.every_s - wakeups.SHIFT_S and (
+            if now - last_run.get(number, started_at) >= job.every_s - wakeups.SHIFT_S and (
                 not job.needs_sync or in_sync(now)
             ):
                 last_run[number] = now

@@ -46,7 +46,7 @@ def on_demand(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coro
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         nonlocal loaded
         if not loaded:
-            await _load([*_import_statements(function.__code__)])
+            await import_for(function)
             loaded = True
         return await function(*args, **kwargs)
 
@@ -63,8 +63,10 @@ def _import_statements(code: CodeType) -> Iterator[_Import]:
             yield module, [instruction.argval]
 
 
-async def _load(imports: list[_Import]) -> None:
+async def import_for(function: Callable[..., object]) -> None:
+    """Run a function's import statements in a thread, so that calling the function does not block."""
     global _loads_in_progress
+    imports = [*_import_statements(function.__code__)]
     # During a load, sys.modules has unfinished modules. Importing one would block until it is finished.
     if not _loads_in_progress and all(_is_loaded(*each) for each in imports):
         return

@@ -2,19 +2,20 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
-from meshd.clients.context import ClientContext
-from meshd.clients.firewall import PortCheck
-from meshd.clients.keeper import Keeper
-from meshd.clients.records import ClientTable
 from meshd.dns.server import Resolver
 from meshd.endpoints.context import EndpointContext
-from meshd.feature import Feature
+from meshd.feature import Feature, LazyPart
 from meshd.http.route import Route
 from meshd.model import Kind
 from meshd.ondemand import Deferred, on_demand
-from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.hooks import Hooks
 from meshd.runtime.query import Handler
+from meshd.state.attachments import CLIENT_IFNAME
+
+if TYPE_CHECKING:
+    from meshd.clients.context import ClientContext
 
 
 @on_demand
@@ -30,41 +31,30 @@ class ClientsFeature(Feature):
     routes = (Deferred(("/v1/clients",), _routes),)
 
     def __init__(self, endpoint_ctx: EndpointContext, resolver: Resolver, host_key: bytes) -> None:
-        cluster = endpoint_ctx.cluster
-        table = ClientTable(cluster)
-        keeper = Keeper(endpoint_ctx, table, host_key)
-        self.ctx = ClientContext(cluster, table, keeper, endpoint_ctx.address_ctx.served)
+        def build() -> "ClientContext":
+            from meshd.clients.context import ClientContext
+
+            return ClientContext(endpoint_ctx, host_key)
+
+        # An endpoint whose client record was lost needs the part too, which then cuts it off.
+        self.part = LazyPart(
+            endpoint_ctx.cluster,
+            build,
+            {Kind.LOCAL_CLIENT: lambda _: True, Kind.ATTACHMENT: lambda each: each.ifname == CLIENT_IFNAME},
+        )
         self.resolver = resolver
 
     def hooks(self) -> Iterator[Hooks]:
-        """Keep the clients connected, check their ports, and answer other hosts' queries."""
-        ctx, table, keeper = self.ctx, self.ctx.table, self.ctx.keeper
-        ports = PortCheck(ctx.cluster)
-
-        async def at_start() -> None:
-            if table:
-                ctx.cluster.tasks.background(keeper.sync)
-
-        yield Hooks(
-            index={Kind.LOCAL_CLIENT: table.changed, Kind.ATTACHMENT: table.attachment_changed},
-            on_record={
-                Kind.NETWORK: lambda _: keeper.sync_soon(),
-                Kind.CLIENT_REMOVAL: lambda change: keeper.removal_arrived(change.key.id),
-            },
-            tasks=[at_start],
-            on_leave=[keeper.leave],
-            jobs=[
-                Job(keeper.sync_soon, polls=lambda: table),
-                Job(lambda: ports.check([*table.values()]), polls=lambda: table),
-            ],
-            queries=[Deferred(("clients", "client-remove"), self._handlers)],
-        )
+        """Load the rest of the package when this host has a client, or is asked about clients."""
+        yield from self.part.hooks()
+        yield Hooks(queries=[Deferred(("clients", "client-remove"), self._handlers)])
 
     @on_demand
     async def _handlers(self) -> list[Handler]:
         from meshd.clients import listing, removal
 
+        ctx = await self.part.get()
         return [
-            listing.LIST.answered_by(partial(listing.list_here, self.ctx)),
-            removal.REMOVE.answered_by(partial(removal.remove_here, self.ctx)),
+            listing.LIST.answered_by(partial(listing.list_here, ctx)),
+            removal.REMOVE.answered_by(partial(removal.remove_here, ctx)),
         ]

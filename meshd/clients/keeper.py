@@ -17,7 +17,7 @@ from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.clients import helper
 from meshd.clients.helper import NoHelper, Served, Wanted
-from meshd.clients.records import IFNAME, ClientId, ClientTable, owner
+from meshd.clients.records import ClientId, ClientTable, owner
 from meshd.endpoints.attach import attach
 from meshd.endpoints.context import EndpointContext
 from meshd.endpoints.detach import detach_all
@@ -26,7 +26,7 @@ from meshd.endpoints.request import Attached, AttachRequest, CheckedRequest, Net
 from meshd.errors import MeshdError, NotFound
 from meshd.model import ContainerRef, EndpointId, Key, Kind, text_first, text_id, text_ip
 from meshd.networks import networks
-from meshd.state.attachments import CLIENT_RUNTIME
+from meshd.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME
 from meshd.storage import identity
 from meshd.wire.keys import derive
 
@@ -161,7 +161,7 @@ class Keeper:
             await detach_all(self._ctx, former)
             ips = tuple(map(text_ip, client.ips))
             wanted = CheckedRequest(
-                AttachRequest(text_id(client.network), netns, IFNAME, client.name, ips=ips),
+                AttachRequest(text_id(client.network), netns, CLIENT_IFNAME, client.name, ips=ips),
                 mac=None,
                 published=(),
                 allow=(),
@@ -194,7 +194,7 @@ class Keeper:
         await detach_all(self._ctx, endpoints)
         for id_ in ids:
             client = table[id_]
-            freed = formers.removed(formers.of(client.network, _container(id_), IFNAME))
+            freed = formers.removed(formers.of(client.network, _container(id_), CLIENT_IFNAME))
             # A client that never had an address never had a file either.
             removal = [table.removal(id_)] if client.ips and not table.was_removed(id_) else []
             await cluster.writer.commit([*freed, *removal], [Key(Kind.LOCAL_CLIENT, id_)])

@@ -8,12 +8,13 @@ import trio
 
 from meshd.clients.context import ClientContext
 from meshd.clients.helper import Served
-from meshd.clients.records import IFNAME, ClientId
+from meshd.clients.records import ClientId
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.http.route import NOTHING, EmptyShape
 from meshd.model import text_id, text_ip
 from meshd.runtime.query import Query
+from meshd.state.attachments import CLIENT_IFNAME
 from meshd.state.labels import to_mapping
 
 REFRESH_S = 3.0  # how long a listing waits for the helper's current report
@@ -76,7 +77,7 @@ async def list_all(ctx: ClientContext) -> list[ClientShape]:
     found = [each for answer in answers.values() for each in answer]
     for host, error in errors.items():
         for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(host)):
-            if endpoint.ifname == IFNAME:
+            if endpoint.ifname == CLIENT_IFNAME:
                 network = cluster.networks.display_name(endpoint.network) or text_id(endpoint.network)
                 ips, labels = [*map(text_ip, endpoint.ips)], to_mapping(endpoint.labels)
                 found.append(

@@ -3,13 +3,10 @@
 from meshd.model import Attachment, Client, ClientRemoval, EndpointId, Item, Kind, Version, text_id
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.tables import Tables
-from meshd.state.attachments import CLIENT_RUNTIME, is_client
+from meshd.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME, is_client
 from meshd.state.store import Change
 
 ClientId = bytes
-
-IFNAME = "meshd-client"
-"""The interface name in a client's endpoint record, by which other hosts know it for a client."""
 
 
 def owner(id_: ClientId, client: Client) -> str:
@@ -36,7 +33,11 @@ class ClientTable(dict[ClientId, Client]):
     def attachment_changed(self, change: Change) -> None:
         """Follow an attachment's record."""
         body = change.body
-        if isinstance(body, Attachment) and body.ifname == IFNAME and (is_client(body) or is_recovered(body)):
+        if (
+            isinstance(body, Attachment)
+            and body.ifname == CLIENT_IFNAME
+            and (is_client(body) or is_recovered(body))
+        ):
             self.endpoints.add(change.key.id)
         else:
             self.endpoints.discard(change.key.id)

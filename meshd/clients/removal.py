@@ -4,13 +4,13 @@ import msgspec
 
 from meshd import shell
 from meshd.clients.context import ClientContext
-from meshd.clients.records import IFNAME
 from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.model import Client, Endpoint
 from meshd.networks import networks
 from meshd.runtime.query import Query
 from meshd.runtime.tables import Tables
+from meshd.state.attachments import CLIENT_IFNAME
 
 
 class Target(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ async def remove(ctx: ClientContext, network: str, name: str) -> ClientRemovedSh
     holders = {
         each.host
         for each in cluster.endpoints.values()
-        if each.ifname == IFNAME and target.matches(cluster, each)
+        if each.ifname == CLIENT_IFNAME and target.matches(cluster, each)
     }
     # A client that is down has no endpoint, so any host may have its record.
     answers, errors = await queries.ask_all(cluster, {*cluster.alive(), *holders}, REMOVE, target)

@@ -9,33 +9,39 @@ from meshd.dns.server import Resolver
 from meshd.endpoints.request import Netns
 from meshd.endpoints.views import AttachedShape, EndpointView
 from meshd.errors import NotFound
+from meshd.feature import LazyPart
 from meshd.http.route import Call, CreateResult, Query, Route
 from meshd.model import text_id
 
 
-async def _list_clients(ctx: ClientContext, call: Call) -> list[ClientShape]:
+async def _list_clients(part: LazyPart[ClientContext], call: Call) -> list[ClientShape]:
     """List the WireGuard clients of all hosts."""
-    return await listing.list_all(ctx)
+    return await listing.list_all(await part.get())
 
 
-async def _add_client(ctx: ClientContext, call: Call, body: ClientRequest) -> CreateResult[SettingsShape]:
+async def _add_client(
+    part: LazyPart[ClientContext], call: Call, body: ClientRequest
+) -> CreateResult[SettingsShape]:
     """Add a WireGuard client that connects to this host.
 
     The caller creates the client's key pair, and sends only the public key.
     """
-    return CreateResult(*await add(ctx, body))
+    return CreateResult(*await add(await part.get(), body))
 
 
-async def _remove_client(ctx: ClientContext, call: Call) -> ClientRemovedShape:
+async def _remove_client(part: LazyPart[ClientContext], call: Call) -> ClientRemovedShape:
     """Remove a WireGuard client of any host.
 
     The request succeeds only once the client's host has cut it off.
     """
-    return await removal.remove(ctx, call.request.query["network"], call.path_value)
+    return await removal.remove(await part.get(), call.request.query["network"], call.path_value)
 
 
-async def _attach_client(ctx: ClientContext, resolver: Resolver, call: Call, body: Netns) -> AttachedShape:
+async def _attach_client(
+    part: LazyPart[ClientContext], resolver: Resolver, call: Call, body: Netns
+) -> AttachedShape:
     """Attach a namespace as the endpoint of the client with this id. This is for `meshctl client serve`."""
+    ctx = await part.get()
     id_ = next((each for each in ctx.table if text_id(each) == call.path_value), None)
     if id_ is None:
         raise NotFound(f"no client has the id {call.path_value[:80]!r}")

@@ -4,11 +4,11 @@ The probes start in the namespace that stands for a source client, and the evide
 client. The client's own machine cannot be inspected.
 """
 
-from meshd.clients.records import IFNAME
 from meshd.diagnose.facts import End, Step
 from meshd.diagnose.faults import Cause, Certainty, Fault, Finding, best
 from meshd.diagnose.targets import Trace
 from meshd.runtime.tables import Tables
+from meshd.state.attachments import CLIENT_IFNAME
 
 # The faults that the evidence suggests if the probes only vanish into the client's tunnel.
 SYMPTOMS = (Cause.CONTAINER, Cause.ANSWER, Cause.REPLY, Cause.PORT, Cause.ROUTE)
@@ -49,4 +49,4 @@ def _is_symptom(trace: Trace, fault: Fault) -> bool:
 def _is_client(tables: Tables, end: End) -> bool:
     """Return whether an end of a trace is a client."""
     endpoint = tables.endpoints.get(bytes.fromhex(end.id))
-    return endpoint is not None and endpoint.ifname == IFNAME
+    return endpoint is not None and endpoint.ifname == CLIENT_IFNAME

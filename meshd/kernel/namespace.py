@@ -5,7 +5,8 @@ in the namespace in which the object was created.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from typing import Self
+from functools import cached_property
+from typing import TYPE_CHECKING, Self
 
 import msgspec
 
@@ -27,7 +28,6 @@ from meshd.kernel.firewall.openings import Openings
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
-from meshd.kernel.host.lanaddresses import LanAddresses
 from meshd.kernel.host.transit import Transit
 from meshd.kernel.host.underlay import HostRoute, Underlay
 from meshd.kernel.netlink import netlink
@@ -49,6 +49,9 @@ from meshd.plan.objects import Dump, Kernel, Link, PeerDevice, Route
 from meshd.plan.rulesets import Ruleset
 from meshd.state import kubeservices
 
+if TYPE_CHECKING:
+    from meshd.kernel.host.lanaddresses import LanAddresses
+
 
 class Namespace:
     """Reads and changes the kernel objects of one cluster in the current network namespace.
@@ -67,7 +70,6 @@ class Namespace:
         self._links = Links(self._netlink, self._own_events, self._container_devices)
         self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
         self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
-        self.lan_addresses = LanAddresses(self._netlink)  # services' addresses on the host's NICs
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._own_events, self._table)
         self._conntrack = Conntrack()
@@ -82,6 +84,13 @@ class Namespace:
         self.packets = PacketWatch(self._firewall, self._own_events, self._table)
         self._wireguard: Wireguard | None = None
         self._prefetch: Prefetch | None = None
+
+    @cached_property
+    def lan_addresses(self) -> "LanAddresses":
+        """Manages services' addresses on the host's NICs. Its only user has already loaded the module."""
+        from meshd.kernel.host.lanaddresses import LanAddresses
+
+        return LanAddresses(self._netlink)
 
     def close(self) -> None:
         """Close the sockets. Kernel objects are left in place."""

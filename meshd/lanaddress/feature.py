@@ -1,51 +1,41 @@
 """Connects LAN addresses to the daemon. Their settings and their display belong to meshd/services."""
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
-from meshd.feature import Feature
-from meshd.lanaddress.keeper import Keeper
-from meshd.lanaddress.lan import Lan
-from meshd.lanaddress.reporter import Reporter
-from meshd.lanaddress.wanted import Wanted
+from meshd.feature import Feature, LazyPart
 from meshd.model import Kind
+from meshd.ondemand import Deferred
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks, Job
-from meshd.runtime.reports import DevicesChanged
-from meshd.services import lancheck
+from meshd.runtime.hooks import Hooks
+from meshd.runtime.query import Handler
 from meshd.services.publishing import Publishing
 from meshd.services.table import ServiceTable
-from meshd.swim import events as swim
+
+if TYPE_CHECKING:
+    from meshd.lanaddress.part import LanAddressPart
 
 
 class LanAddressFeature(Feature):
     """Has exactly one host answer for each LAN address of a service."""
 
     def __init__(self, cluster: Cluster, service_table: ServiceTable, publishing: Publishing) -> None:
-        wanted = Wanted(cluster.me, service_table, publishing)
-        self.lan = Lan(cluster)
-        self.keeper = Keeper(cluster, self.lan, wanted)
-        self.reporter = Reporter(cluster, service_table, wanted)
-        wanted.listeners.append(self.keeper.changed)
+        def build() -> "LanAddressPart":
+            from meshd.lanaddress.part import LanAddressPart
+
+            return LanAddressPart(cluster, service_table, publishing)
+
+        # Even an empty record of claims counts: its host may still have the nftables tables of a holder.
+        self.part = LazyPart(
+            cluster,
+            build,
+            {Kind.SERVICE: lambda service: service.lan_addresses, Kind.LAN_CLAIMS: lambda _: True},
+        )
 
     def hooks(self) -> Iterator[Hooks]:
-        """Run the elections whenever a claim, a member or an interface changes, and report their results."""
-        keeper, reporter = self.keeper, self.reporter
-        yield Hooks(
-            on_record=dict.fromkeys((Kind.LAN_CLAIMS, Kind.HOST, Kind.MEMBER), keeper.changed),
-            on_event={
-                swim.MemberSuspect: keeper.changed,
-                swim.MemberAlive: keeper.changed,
-                swim.MemberRestarting: keeper.changed,
-                DevicesChanged: keeper.devices_changed,
-            },
-            tasks=[keeper.run],
-            hand_over=[keeper.hand_over],
-            on_leave=[keeper.withdraw],
-            rulesets=[self.lan.ruleset],
-            queries=[lancheck.QUERY.answered_by(self.lan.examine)],
-        )
-        yield Hooks(
-            index={Kind.LAN_CLAIMS: reporter.index},
-            on_record={Kind.LAN_CLAIMS: reporter.claims_changed},
-            jobs=[Job(reporter.review)],
-        )
+        """Load the rest of the package when a service has a LAN address, or is about to get one."""
+        yield from self.part.hooks()
+        yield Hooks(queries=[Deferred(("lan-address",), self._handlers)])
+
+    async def _handlers(self) -> list[Handler]:
+        return (await self.part.get()).handlers

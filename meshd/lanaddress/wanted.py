@@ -20,6 +20,8 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
         self.listeners: list[Callable[[], None]] = []
         """Called when a service that has or had a LAN address has changed, or its backends have."""
         table.listeners.append(self._service_changed)
+        for id_ in table:
+            self._service_changed(id_)
 
     def __getitem__(self, ip: bytes) -> Set[ServiceId]:
         return self._services[ip]

@@ -5,11 +5,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from meshd.clients.context import ClientContext
 from meshd.dns.records import StaticNames
 from meshd.dns.server import Resolver
 from meshd.endpoints.adoption import Adoption
-from meshd.feature import Feature, Metric
+from meshd.feature import Feature, LazyPart, Metric
 from meshd.http.route import Route
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.ondemand import Deferred, on_demand
@@ -44,6 +43,7 @@ from meshd.state.rulings import Flow, Ruling
 from meshd.state.store import Change
 
 if TYPE_CHECKING:
+    from meshd.clients.context import ClientContext
     from meshd.policy.kubeservices import Call
 
 
@@ -75,7 +75,7 @@ class PolicyFeature(Feature):
         adoption: Adoption,
         service_ctx: ServiceContext,
         declarations: Declarations,
-        client_ctx: ClientContext,
+        clients: LazyPart["ClientContext"],
         other: OtherPolicy,
     ) -> None:
         self.other = other
@@ -101,7 +101,7 @@ class PolicyFeature(Feature):
             service_ctx,
             declarations,
             static_names,
-            client_ctx,
+            clients,
         )
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of

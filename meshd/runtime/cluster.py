@@ -145,15 +145,29 @@ class Cluster(LiveTables):
     def load(self, features: Iterable[Hooks]) -> None:
         """Register the features' hooks, then fill all lookup tables from the store."""
         for hooks in features:
-            self.hooks.add(hooks)
-            for ruleset in hooks.rulesets:
-                self.reconciler.manage(ruleset)
-            for routes in hooks.routing:
-                self.reconciler.manage_routes(routes)
+            self._register(hooks)
         for item in self.store.everything():
             change = Change(item.key, item, None)
             self.derive(change, self.started_at)
             self.hooks.index(change)
+
+    def add_hooks(self, hooks: Hooks) -> None:
+        """Register more hooks after ``load``, and pass the live records to their ``index`` functions.
+
+        The kernel's state may already be adopted, so the hooks must have no ``routing``, and no ruleset with
+        ``from_records``.
+        """
+        self._register(hooks)
+        for kind, index in hooks.index.items():
+            for item in self.store.live(kind):
+                index(Change(item.key, item, None))
+
+    def _register(self, hooks: Hooks) -> None:
+        self.hooks.add(hooks)
+        for ruleset in hooks.rulesets:
+            self.reconciler.manage(ruleset)
+        for routes in hooks.routing:
+            self.reconciler.manage_routes(routes)
 
     @property
     def node(self) -> Node:

@@ -18,6 +18,7 @@ from meshd.state.store import Change
 
 K = TypeVar("K")
 T = TypeVar("T")
+Task = Callable[[], Awaitable[None]]
 
 OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
 
@@ -72,7 +73,7 @@ class Hooks:
     """Maps an event class to its handler (node/events.py, swim/events.py, runtime/reports.py, Reloaded)."""
     on_message: Mapping[type, Callable[[HostId, Any], None]] = field(default_factory=dict)
     """Maps a message class (messages.py) to the handler for such messages from peers."""
-    tasks: Sequence[Callable[[], Awaitable[None]]] = ()
+    tasks: Sequence[Task] = ()
     """Background tasks. They start once the kernel's state is adopted, and run until the daemon stops."""
     hand_over: Sequence[Callable[[bool], Awaitable[list[str]]]] = ()
     """Functions that move this host's duties to other hosts, and return warnings about those that stay.
@@ -118,7 +119,8 @@ class Registry:
         self._on_record: dict[int, list[Callable[[Update], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
-        self.tasks: list[Callable[[], Awaitable[None]]] = []
+        self._waiting_tasks: list[Task] = []
+        self._spawn: Callable[[Task], None] = self._waiting_tasks.append
         self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.on_stop: list[Callable[[], Awaitable[None]]] = []
@@ -136,7 +138,8 @@ class Registry:
         _extend(self._on_record, hooks.on_record)
         _extend(self._on_event, hooks.on_event)
         _extend(self._on_message, hooks.on_message)
-        self.tasks += hooks.tasks
+        for task in hooks.tasks:
+            self._spawn(task)
         self._hand_over += hooks.hand_over
         self.on_leave += hooks.on_leave
         self.on_stop += hooks.on_stop
@@ -150,6 +153,12 @@ class Registry:
             self.queries |= dict.fromkeys(
                 each.names if isinstance(each, Deferred) else [each.query.name], each
             )
+
+    def start_tasks(self, spawn: Callable[[Task], None]) -> None:
+        """Start the features' background tasks. Tasks that are added later start at once."""
+        self._spawn = spawn
+        for task in self._waiting_tasks:
+            spawn(task)
 
     async def hand_over(self, *, leaving: bool) -> list[str]:
         """Let the features move this host's duties to other hosts. Return their warnings."""

@@ -33,7 +33,7 @@ class Rulesets:
             self._changed[ruleset] = None
             on_change()
 
-        self._tables[ruleset] = tables
+        self._tables = {**self._tables, ruleset: tables}  # a copy, because the kernel thread may be iterating
         ruleset.on_change = changed
         if ruleset.revision:
             changed()

@@ -11,13 +11,14 @@ from meshd.addresses import obtain, space
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.networks import encryption, networks, peer_waits
+from meshd.ondemand import on_demand
 from meshd.plan import portranges
 from meshd.plan.portranges import PortRange
 from meshd.runtime.clock import Clock
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.runtime.writer import RecordWriter
-from meshd.services import hostports, lancheck, records, spec
+from meshd.services import hostports, records, spec
 from meshd.services.context import ServiceContext
 from meshd.services.records import Source
 from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
@@ -274,9 +275,18 @@ async def _check_free(
     if phase is Phase.TAKING_OVER:
         return []
     warnings = await check_published(cluster, service_table, network, settings, had)
-    if phase is Phase.COMMAND:
-        warnings += await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
+    if phase is Phase.COMMAND and settings.lan_addresses:
+        warnings += await _check_lan_addresses(cluster, service_table, settings)
     return warnings
+
+
+@on_demand
+async def _check_lan_addresses(
+    cluster: Cluster, service_table: ServiceTable, settings: Settings
+) -> list[str]:
+    from meshd.services import lancheck
+
+    return await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
 
 
 async def check_published(

@@ -13,6 +13,7 @@ If the namespace is not known, the pair is UNKNOWN_NETNS and the container runti
 
 
 CLIENT_RUNTIME = "client"  # how ``Attachment.owner`` starts for a WireGuard client (clients/records.py)
+CLIENT_IFNAME = "meshd-client"  # the interface name by which other hosts recognise a client's endpoint
 
 
 def is_client(attachment: Attachment) -> bool:

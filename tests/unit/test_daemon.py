@@ -30,7 +30,6 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import PassedSockets
 from meshd.kernel.netlink.watch import KernelEvent
-from meshd.lanaddress.keeper import Keeper
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
@@ -65,7 +64,6 @@ LATE_TASKS = {
     "checksums": (Offload, "run"),
     "narrow paths": (NarrowPaths, "run"),
     "ICMP errors": (NarrowPaths, "listen"),
-    "LAN addresses": (Keeper, "run"),
     "housekeeping": (daemon.housekeeping, "run"),
     "names": (Resolver, "run"),
     "watchdog": (daemon.Watchdog, "run"),

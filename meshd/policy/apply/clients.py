@@ -12,11 +12,11 @@ from meshd.clients import add, listing, removal
 from meshd.clients.add import ClientRequest
 from meshd.clients.context import ClientContext
 from meshd.clients.listing import ClientShape
-from meshd.clients.records import IFNAME
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import Endpoint
 from meshd.policy.apply.document import Document, WantedClient
 from meshd.policy.apply.plan import Difference, Target
+from meshd.state.attachments import CLIENT_IFNAME
 
 
 class ClientChanges(NamedTuple):
@@ -35,7 +35,7 @@ class ClientChanges(NamedTuple):
 
     def removes(self, network: str, endpoint: Endpoint) -> bool:
         """Return whether an endpoint of the named network is that of a client to be removed."""
-        return endpoint.ifname == IFNAME and any(
+        return endpoint.ifname == CLIENT_IFNAME and any(
             (each.network, each.name) == (network, endpoint.name) for each in self.remove
         )
 

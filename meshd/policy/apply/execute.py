@@ -38,13 +38,13 @@ async def execute(apply_ctx: ApplyContext, plan: Plan) -> list[str]:
     """Make a plan's changes and return warnings. If it raises MeshdError, the plan may be half applied."""
     run = _Run(apply_ctx, plan.targets)
     try:
-        await clients.remove_all(apply_ctx.client_ctx, plan.clients.remove)
+        await clients.remove_all(await apply_ctx.clients.get(), plan.clients.remove)
         await run.all()
         for name, ip in plan.dns_add:
             await dns.add(apply_ctx.cluster, dns.RecordRequest(name, text_ip(ip)))
         for name, ip in plan.dns_remove:
             await dns.remove(apply_ctx.cluster, name, text_ip(ip))
-        run.warnings += await clients.add_all(apply_ctx.client_ctx, plan.clients.add)
+        run.warnings += await clients.add_all(await apply_ctx.clients.get(), plan.clients.add)
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
         again = "apply the file again to finish; --dry-run shows what is left"

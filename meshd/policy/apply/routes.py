@@ -85,7 +85,7 @@ async def _execute_with_retry(
 
 async def _export_file(apply_ctx: ApplyContext, call: Call) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
-    clients = await listing.list_all(apply_ctx.client_ctx)
+    clients = await listing.list_all(await apply_ctx.clients.get())
     unknown = [each for each in clients if each.state == "unknown"]
     async with apply_ctx.editor.lock:  # a running `apply` has temporary rules: don't export them
         present, dns = [*survey.current_networks(apply_ctx)], dict(apply_ctx.static_names)

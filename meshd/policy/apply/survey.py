@@ -65,7 +65,7 @@ def current_networks(apply_ctx: ApplyContext) -> Iterator[Present]:
 async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool) -> Plan:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     cluster = apply_ctx.cluster
-    client_changes = await clients.compare(apply_ctx.client_ctx, document, prune=prune)
+    client_changes = await clients.compare(await apply_ctx.clients.get(), document, prune=prune)
     source, there = document.source, {each.network.name: each for each in current_networks(apply_ctx)}
     for name in there.keys() & {each.network for each in client_changes.remove}:
         staying = [each for each in there[name].endpoints if not client_changes.removes(name, each)]
@@ -98,7 +98,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
         checks.check, document, targets, scenes.resolvers(apply_ctx.policy_ctx.resolver), hosts
     )
     await _check_hosts(cluster, apply_ctx.policy_ctx.service_table, document, targets)
-    await clients.check(apply_ctx.client_ctx, document, targets, client_changes)
+    await clients.check(await apply_ctx.clients.get(), document, targets, client_changes)
     return Plan(
         [*targets.values()],
         *plan.dns_changes(document.dns, apply_ctx.static_names, prune=prune),

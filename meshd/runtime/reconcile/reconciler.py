@@ -94,7 +94,7 @@ class Reconciler:
 
     # --- the features' rulesets and route sets --------------------------------------------------------------
     def manage(self, ruleset: Ruleset) -> None:
-        """Keep a feature's nftables tables in the kernel. Call this before ``start``."""
+        """Keep a feature's nftables tables in the kernel. With ``from_records``, call before ``start``."""
         self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._changes.add)
 
     def manage_routes(self, routes: RouteSet) -> None:

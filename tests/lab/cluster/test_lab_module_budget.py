@@ -11,9 +11,10 @@ from collections import Counter
 from meshctl.lab.daemon import Manager
 from meshd.housekeeping import HOUSEKEEPING_S
 
-OWN_MODULES_MAX = 628
+OWN_MODULES_MAX = 613
 OTHER_MODULES_MAX = 360  # libraries and the standard library; the number varies with Python's version
 NEVER_LOADED = {"asyncio", "httpx", "prometheus_client", "pyroute2", "rich", "ssl"}
+UNUSED_FEATURES = ("meshd.clients", "meshd.lanaddress")  # only their feature.py is loaded
 
 
 def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_network):
@@ -30,5 +31,6 @@ def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_net
     others = Counter(name.partition(".")[0] for name in loaded if not name.startswith("meshd."))
     assert "meshd.daemon" in loaded
     assert not loaded & NEVER_LOADED
+    assert [own[package] for package in UNUSED_FEATURES] == [1, 1]
     assert own.total() <= OWN_MODULES_MAX, f"an idle daemon loads more of meshd's modules: {own}"
     assert others.total() <= OTHER_MODULES_MAX, f"an idle daemon loads more library modules: {others}"

@@ -29,7 +29,6 @@ class Site:
     def __init__(self):
         self.world = World(2)
         self.one, self.two = self.world.hosts
-        self.ctx, self.remote = (host.features.clients.ctx for host in self.world.hosts)
         self.helper_runs = True
         self.wanted = {}
         self._cookies = itertools.count(100)
@@ -72,6 +71,7 @@ class Site:
 @pytest.fixture
 async def site(monkeypatch):
     made = Site()
+    made.ctx, made.remote = [await host.features.clients.part.get() for host in made.world.hosts]
     monkeypatch.setattr(helper, "ask", made.ask)
     await create_network(made.one, NetworkRequest("blue"))
     return made

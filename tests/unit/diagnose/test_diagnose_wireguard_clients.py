@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.clients.records import IFNAME
 from meshd.diagnose.evidence import LOOK
 from meshd.diagnose.facts import Facts, Reply, Route, Survey
 from meshd.networks.networks import create_network
+from meshd.state.attachments import CLIENT_IFNAME
 from meshd.state.networks.request import NetworkRequest
 from tests.support.trace_site import Site
 
@@ -19,7 +19,7 @@ async def site(monkeypatch):
     site.blue = (await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20",)))).id
     site.put("web", 0xAA, site.one, "10.1.0.2")
     site.put("laptop", 0xBB, site.two, "10.1.0.3")
-    site.one.endpoints[LAPTOP] = replace(site.one.endpoints[LAPTOP], ifname=IFNAME)
+    site.one.endpoints[LAPTOP] = replace(site.one.endpoints[LAPTOP], ifname=CLIENT_IFNAME)
     site.answers["host2", LOOK] = Facts(answer="silent")
     return site
 

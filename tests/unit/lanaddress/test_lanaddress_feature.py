@@ -70,6 +70,7 @@ async def world(nursery):
         host.kernel.lan_addresses = FakeLanAddresses(made.machines, number)
         host.reconciler.learned = host.reconciler.unlearn = nothing_learned
         host.clock.now, host.node.in_sync = lambda: made.time + trio.current_time(), lambda _now: True
+        host.lan_address = await host.features.lan_address.part.get()
         host.elections = trio.CancelScope()
         nursery.start_soon(run_elections, host)
     await networks.create_network(made.hosts[0], NetworkRequest("blue", subnets=("10.9.0.0/24",)))
@@ -79,7 +80,7 @@ async def world(nursery):
 
 async def run_elections(host):
     with host.elections:
-        await host.features.lan_address.keeper.run()
+        await host.lan_address.keeper.run()
 
 
 async def create(host, name="web", *, network="blue", published=("80",), lan_addresses=(ADDRESS,)):
@@ -194,11 +195,11 @@ async def test_a_host_whose_kernel_refuses_the_address_gives_way(world, autojump
     await create(one)
     assert await holders(world) == [two]
     two.kernel.lan_addresses.connected = False
-    two.features.lan_address.keeper.devices_changed()
+    two.lan_address.keeper.devices_changed()
     assert (await holders(world), state(three)) == ([], ("", "no-host"))
-    three.features.lan_address.reporter.review()
+    three.lan_address.reporter.review()
     await trio.sleep(reporter.TOLERATED_S)
-    three.features.lan_address.reporter.review()
+    three.lan_address.reporter.review()
     assert "on host1, adding the address" in three.alarms[f"lan-address {ADDRESS}"]
 
 

@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from meshctl.wgclients import launch, router
-from meshd.clients.records import IFNAME
 from meshd.plan.names import NAME_SERVERS
+from meshd.state.attachments import CLIENT_IFNAME
 from meshd.wire.hostkeys import public_key
 
 SERVER_KEY = base64.b64encode(bytes(range(32))).decode()
@@ -125,4 +125,4 @@ def test_rm_names_the_hosts_that_it_could_not_ask(meshctl):
 
 
 def test_the_helper_uses_the_daemons_names():
-    assert (router.IFNAME, *router.NAME_SERVERS.values()) == (IFNAME, *NAME_SERVERS)
+    assert (router.IFNAME, *router.NAME_SERVERS.values()) == (CLIENT_IFNAME, *NAME_SERVERS)
