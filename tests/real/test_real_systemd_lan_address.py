@@ -2,13 +2,15 @@
 and at a purge."""
 
 import json
+import time
 
 import pytest
-from booted import BootedLan, wait_for
+from booted import WRITABLE_CGROUPS, BootedLan, wait_for
 from bootedmesh import UNIT_S, VERSION, ask, form, wait_alive, wait_ready
+from realdocker import image
 
 from meshctl.lab import wires
-from tests.support.lab_lanaddress import ADDRESSES, PORT, has
+from tests.support.lab_lanaddress import ADDRESSES, PORT, asking, has, wait_until_served
 from tests.support.safety import promise
 from tests.support.sockets import ask as request
 
@@ -61,5 +63,51 @@ def test_the_addresses_stay_at_a_restart_move_before_a_shutdown_and_go_with_a_pu
         heir.sh("apt-get purge -y meshd")
         assert not any(has(heir, ip) for ip in ADDRESSES)
         assert "meshd" not in heir.sh("nft list ruleset")
+    finally:
+        lan.remove()
+
+
+# As many servers do, this one closes its listener long before it exits.
+BACKEND = "nc -ll -p 80 -e sh -c 'read line; echo web -' & trap 'sleep {}; kill $!; sleep 5; exit' TERM; wait"
+
+
+@pytest.mark.parametrize(
+    ("flags", "closes_after_s"), [([], 0), (["--spread"], 2)], ids=["the heir's backend", "all backends"]
+)
+def test_a_shutdown_sends_no_client_to_a_docker_backend_that_is_stopping(
+    packages, tmp_path, flags, closes_after_s, record_property
+):
+    def prepare(host):
+        host.write("/etc/docker/daemon.json", json.dumps({"storage-driver": "vfs"}))
+        host.write("/etc/systemd/system/docker.service.d/cgroups.conf", WRITABLE_CGROUPS)
+
+    lan = BootedLan(2, ["docker.io"], prepare)
+    try:
+        form(lan, packages[VERSION])
+        first, client = lan.hosts[0], wires.lan_namespace(lan.id)
+        first.run("meshctl", "network", "create", "green", "--ipv6")
+        for host in lan.hosts:
+            host.put(image(tmp_path), "/root/image.tar")
+            host.sh("docker import /root/image.tar server && meshctl docker create green")
+            host.run(
+                "docker",
+                "run",
+                "-d",
+                "--name=web",
+                "--network=green",
+                "server",
+                "sh",
+                "-c",
+                BACKEND.format(closes_after_s),
+            )
+        flags = [*flags, "--port=80", f"--publish={PORT}:80", *(f"--lan-address={ip}" for ip in ADDRESSES)]
+        first.run("meshctl", "service", "create", "green", "web", *flags)
+        holder = holder_among(lan.hosts)
+        wait_until_served(client)
+        with asking(client, "tcp") as failures:
+            began = time.monotonic()
+            holder.power_off()
+        record_property("figure", f"shutdown of a holder: {time.monotonic() - began:.1f} s, lost {failures}")
+        assert failures.total() <= len(ADDRESSES), "only a request that is under way at the move may be lost"
     finally:
         lan.remove()

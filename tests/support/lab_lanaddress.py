@@ -4,7 +4,9 @@ import json
 import re
 import struct
 import subprocess
+import threading
 import time
+from collections import Counter
 from contextlib import contextmanager
 from ipaddress import ip_address
 
@@ -60,6 +62,25 @@ def serves(ns, ip, port=PORT, protocol="tcp"):
 
 def wait_until_served(ns, ips=ADDRESSES, port=PORT):
     wait_for("the addresses to be served", MOVED_S, lambda: all(serves(ns, ip, port) for ip in ips))
+
+
+@contextmanager
+def asking(ns, protocol="udp"):
+    """Keep making requests to both addresses, and yield a count of the results that are no answers."""
+    stop, failures = threading.Event(), Counter()
+
+    def run():
+        while not stop.wait(0.005):
+            answers = (ask(ns, ip, PORT, protocol, seconds=3) for ip in ADDRESSES)
+            failures.update(each for each in answers if isinstance(each, str))
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield failures
+    finally:
+        stop.set()
+        thread.join()
 
 
 def answering(lab, ip, folder):

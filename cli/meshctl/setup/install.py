@@ -30,6 +30,7 @@ ON_DEMAND = (
     "meshd-kubernetes.socket",
     "meshd-kubernetes.service",
     "meshd-runtimes.target",
+    "meshd-shutdown.service",
 )
 """The units that are never enabled, because other units start them."""
 TRANSIENT = (

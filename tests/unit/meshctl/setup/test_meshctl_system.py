@@ -223,7 +223,7 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
             "systemctl disable --now meshd.service meshd.socket meshd-cni.socket meshd-docker.socket meshd-dns.socket "
             "meshd-docker-down.socket meshd-acceleration.socket meshd-clients.socket meshd-clients.service "
             "meshd-docker-names.socket meshd-docker-sync.socket "
-            "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target"
+            "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target meshd-shutdown.service"
         ),
         "systemctl stop meshd-docker-names@*",
         *["systemctl daemon-reload", f"/bin/sh {TEXTS}/release-docker warn meshctl uninstall --purge"] * 2,
