@@ -291,17 +291,20 @@ def _container_route(leg: Leg) -> Found:
     via_gateway = bool(route.gateway) and route.gateway == path.gateway
     if device is not None and way.on_link:
         yield from causes.overlapping_subnet(place, route, device, path.subnet, path.network)
+    # A container reaches its network's other subnets directly, by a route or after the gateway's redirect.
+    own_link = device is None or route.device == device.name
+    direct = way.crosses_subnets and own_link and route.gateway in ("", route.destination)
     if path.translated:  # another interface, such as a VPN's, may rightly lead to a resolver
         yield from causes.misrouted(place, None if via_gateway else route)
     elif route.subnet or route.kind == "local":
         yield from causes.misrouted(place, route, to_endpoint=bool(way.receiver.id))
     elif device is not None and path.gateway and (route.neighbour == "failed" or path.routed):
-        yield from () if via_gateway and route.device == device.name else [_wrong_gateway(leg, route, device)]
+        yield from () if direct or (via_gateway and own_link) else [_wrong_gateway(leg, route, device)]
     # On a LAN, a learned entry may differ from the endpoint's MAC, because an ipvlan uses its parent's MAC.
-    own_link = device is None or route.device == device.name
     if own_link and (path.routed or route.neighbour == "permanent"):
-        name = "the gateway" if route.gateway else way.receiver.name
-        yield from causes.wrong_neighbour(place, route, name, way.next_hop_mac)
+        name = "the gateway" if route.gateway and not direct else way.receiver.name
+        mac = way.receiver.mac if direct else way.next_hop_mac
+        yield from causes.wrong_neighbour(place, route, name, mac)
 
 
 def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeen:

@@ -42,6 +42,7 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
     return replace(
         path,
         subnet=subnet.cidr if subnet is not None else "",
+        subnets=tuple(each.cidr for each in network.subnets),
         gateway=subnet.gateway if subnet is not None and not network.internal else "",
         routed=is_ours(network),
         network=cluster.networks.display_name(item.id) or network.name,

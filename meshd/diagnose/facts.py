@@ -313,6 +313,7 @@ class Path(msgspec.Struct, frozen=True):
     vxlan_port: int = 4789
     wireguard_port: int = 0  # 0 unless the network is encrypted
     subnet: str = ""  # the source's subnet
+    subnets: tuple[str, ...] = ()  # all subnets of the source's network
     gateway: str = ""  # the gateway of the source's subnet; "" on an internal network
     routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
     underlays: Mapping[str, Underlay] = {}  # by host id

@@ -188,6 +188,12 @@ class Way:
         return bool(self.path.subnet) and ip_address(self.path.target.ip) in ip_network(self.path.subnet)
 
     @property
+    def crosses_subnets(self) -> bool:
+        """Whether the target's address is in another subnet of the source's network."""
+        path = self.path
+        return not self.on_link and any(ip_address(path.target.ip) in ip_network(net) for net in path.subnets)
+
+    @property
     def bridged(self) -> bool:
         """Whether a container has the target's address, so that the packets pass no gateway."""
         path = self.path

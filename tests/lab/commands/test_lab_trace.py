@@ -166,3 +166,20 @@ def test_a_daemon_that_is_down_a_host_that_is_off_and_one_that_was_forgotten_are
         (one, "ping host3", ["host3 is no member of the cluster any more"]),
         (one, f"trace {web.name} {far.v4}", ["no endpoint on", far.v4]),
     )
+
+
+@pytest.mark.long
+def test_the_route_to_a_networks_other_subnet_is_no_fault(
+    lab3: Lab, new_network: NewNetwork, attach: Attach
+) -> None:
+    one, two, _ = lab3.hosts
+    network = new_network("--subnet", "10.63.0.0/24")
+    old = attach(one, network)
+    one.json("network", "update", network, "--add-subnet", "10.64.0.0/24")
+    later, new = attach(one, network, "--ip", "10.63.0.99"), attach(one, network, "--ip", "10.64.0.9")
+    far = attach(two, network, "--ip", "10.64.0.10")
+    for source, target in ((old, new), (new, old), (later, new), (later, far)):
+        trace = f"trace {source.name} {target.name}"
+        all_say((one, trace, FINE), (one, f"{trace} --port 80", ["listen"]))
+        with rule(wires.netns_prefix(target.ns), "inet", "input", "tcp dport 80 drop"):
+            all_say((two if target is far else one, f"{trace} --port 80", ["others_input"]))
