@@ -3,19 +3,21 @@
 import base64
 import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
 import trio
 
 from meshd import shell
+from meshd.clients import firewall
 from meshd.clients.context import ClientContext
 from meshd.clients.listing import PENDING, ClientShape, describe, list_all
 from meshd.clients.records import ClientId
 from meshd.endpoints.request import EndpointName
-from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.model import ID_BYTES, Address, Client, Endpoint, Item, Network, Port
-from meshd.networks import networks
+from meshd.networks import encryption, networks
 from meshd.plan.claims import CLIENT_PORTS
 from meshd.plan.publish import Publication
 from meshd.runtime.tables import Tables
@@ -47,6 +49,7 @@ class SettingsShape(msgspec.Struct, frozen=True):
     ``server_key`` and ``server_address`` are this host's public key and address. ``subnets`` are the
     destinations to route through the tunnel. ``internal`` is true if ``dns`` resolves only cluster names.
     ``behind_nat`` is true if other hosts see this one at another address than ``server_address``.
+    ``warnings`` says what may keep the client from working as expected.
     """
 
     client: ClientShape
@@ -57,6 +60,7 @@ class SettingsShape(msgspec.Struct, frozen=True):
     mtu: int
     internal: bool
     behind_nat: bool
+    warnings: list[str]
 
 
 async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape, bool]:
@@ -80,7 +84,9 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
         elif table[id_].stamp != keeper.stamp:  # the operator confirms a restored client
             confirmed = msgspec.structs.replace(table[id_], stamp=keeper.stamp)
             await cluster.writer.commit([table.item(id_, confirmed)])
+        client = table[id_]
     try:
+        warnings = await _warnings(ctx, client, networks.facts(network))
         await keeper.sync(handshakes=True)
         if id_ not in table or network.id not in cluster.networks:
             raise Conflict(f"client {request.name} or its network was removed in the meantime")
@@ -93,7 +99,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
             async with keeper.lock:
                 await keeper.remove([id_] if new and id_ in table else [])
         raise
-    return _settings(ctx, id_), new
+    return _settings(ctx, id_, warnings), new
 
 
 def parse_key(text: str) -> bytes:
@@ -129,7 +135,13 @@ def _existing(
             asked = (key, request.port or client.port, labels.from_mapping(request.labels) or client.labels)
             if asked == (client.public_key, client.port, client.labels):
                 return id_
-            what = f"{taken} a client {client.name}, with another key, port or labels"
+            what = f"{taken} a client {client.name}"
+            if key == client.public_key:
+                what += ", with another port or other labels"
+            else:
+                own_key = base64.b64encode(client.public_key).decode()
+                reprint = f"to print its file without the private key, pass --public-key {own_key}"
+                replace = f"{reprint}; otherwise {replace}"
             raise Conflict(what + UNCHANGED, replace)
     for each in listed:
         if (each.network, each.name.lower()) == (network_name, name):
@@ -169,7 +181,18 @@ async def choose_port(ctx: ClientContext, asked: int | None) -> int:
     raise Conflict(f"UDP {ports} of this host is in use{UNCHANGED}", "choose another with --port")
 
 
-def _settings(ctx: ClientContext, id_: ClientId) -> SettingsShape:
+async def _warnings(ctx: ClientContext, client: Client, network: Network) -> list[str]:
+    found = [*encryption.plain_overlay_warnings(ctx.cluster, client.network, network)]
+    for each in ctx.served.services.values():
+        if (each.network, each.name) == (client.network, client.name.lower()):
+            effect = "the name leads to the service" if each.selector else "the client may become its backend"
+            found.append(f"network {network.name} also has a service {each.name}, so {effect}")
+    with suppress(KernelError):  # the periodic check logs the error
+        found += await firewall.warnings(ctx.cluster, client)
+    return found
+
+
+def _settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
     cluster, client = ctx.cluster, ctx.table[id_]
     network, me = cluster.networks[client.network], cluster.members[cluster.me].facts
     families = {len(ip) == 16 for ip in client.ips}
@@ -183,4 +206,5 @@ def _settings(ctx: ClientContext, id_: ClientId) -> SettingsShape:
         mtu=min(MTU, networks.mtu(cluster, networks.by_id(cluster, client.network))),
         internal=network.internal,
         behind_nat=me.hidden,
+        warnings=warnings,
     )

@@ -16,6 +16,7 @@ from meshd.runtime.cluster import Cluster
 BLOCKED = AlarmKind("client-port-blocked", check="other firewalls")
 
 _FAMILIES = {4: "ip", 6: "ip6"}
+_ANYWHERE = {4: "198.51.100.77", 6: "2001:db8:ffff::77"}  # these stand for a client whom no rule names
 
 
 class PortCheck:
@@ -34,25 +35,53 @@ class PortCheck:
 
     def _examine(self, clients: Sequence[Client]) -> Alarm | None:
         """Runs in the kernel thread."""
-        version = ip_address(self._cluster.bound.host).version
-        devices = [each.device for each in uplinks.read() if ip_address(each.ip).version == version]
-        inputs = (clients, version, devices, self._cluster.kernel.openings.firewalls())
+        inputs = (clients, *_read(self._cluster))
         if inputs != self._inputs:
             self._alarm, self._inputs = next(_alarms(*inputs), None), inputs
         return self._alarm
 
 
+async def warnings(cluster: Cluster, client: Client) -> list[str]:
+    """Warn of each firewall that does not admit a client from every address. Raises KernelError.
+
+    The alarm ignores a port that is open to some addresses, because the client may have one of them.
+    """
+
+    def examine() -> list[str]:
+        return [
+            f"{each.summary}, unless a rule admits the client's address; to admit any, run: {each.remedy}"
+            for each in _alarms([client], *_read(cluster), anywhere=True)
+        ]
+
+    return await cluster.reconciler.in_kernel_thread(examine)
+
+
+def _read(cluster: Cluster) -> tuple[int, list[str], foreign.Firewalls]:
+    """Return the clients' IP version, the interfaces that have it, and the other firewalls. Blocks."""
+    version = ip_address(cluster.bound.host).version
+    devices = [each.device for each in uplinks.read() if ip_address(each.ip).version == version]
+    return version, devices, cluster.kernel.openings.firewalls()
+
+
 def _alarms(
-    clients: Sequence[Client], version: int, devices: Sequence[str], firewalls: foreign.Firewalls
+    clients: Sequence[Client],
+    version: int,
+    devices: Sequence[str],
+    firewalls: foreign.Firewalls,
+    *,
+    anywhere: bool = False,
 ) -> Iterator[Alarm]:
     """Yield an alarm for each chain that refuses a client's packets on all of the host's interfaces."""
+    source = {f"{_FAMILIES[version]} saddr": _ANYWHERE[version]} if anywhere else {}
     for table, bases in firewalls.on("input").items() if devices else ():
         for base in (each for each in bases if each["family"] in ("inet", _FAMILIES[version])):
             blocked = [
                 client
                 for client in clients
                 if all(
-                    refusals.certain_refusal(table.rules, base, _packet(version, device, client.port))
+                    refusals.certain_refusal(
+                        table.rules, base, {**_packet(version, device, client.port), **source}
+                    )
                     for device in devices
                 )
             ]

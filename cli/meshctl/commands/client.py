@@ -95,11 +95,22 @@ def add(
             with suppress(CommandError):
                 daemon.delete("clients", name, network=wanted["network"])
         raise
+    if private_key is None:
+        note("the file works only once you have inserted the client's private key")
+    _advise(settings, server)
+
+
+def _advise(settings: Record, server: wgquick.Server | None) -> None:
+    """Say what else a new client needs in order to connect."""
+    name, port = settings["client"]["name"], settings["client"]["port"]
     note(f"{name} connects to {wgquick.endpoint(settings, server)} over UDP; firewalls must let that through")
+    if server and server.port not in (None, port):
+        note(f"this host listens on UDP port {port}, so a router must forward port {server.port} to it")
+    warn(*settings.get("warnings", ()))
     if settings["behind_nat"] and server is None:
         warn(
             "this host is behind NAT, so the file works only on its LAN; from elsewhere, forward the port on "
-            "the router and use --server, or add the client on a host with a public address"
+            "the router and put its public address into the file's Endpoint line (as --server does)"
         )
     if settings["internal"]:
         warn(
@@ -134,7 +145,9 @@ def _qr_code(text: str) -> str:
 def list_clients(invocation: Invocation) -> list[Record]:
     """List the clients of all hosts."""
     found = invocation.client.for_all_hosts().records("clients")
-    warn(*(f"client {each['name']}: {each['problem']}" for each in found if each["problem"]))
+    warn(
+        *(f"client {each['network']}/{each['name']}: {each['problem']}" for each in found if each["problem"])
+    )
     return found
 
 

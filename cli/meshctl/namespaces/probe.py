@@ -67,7 +67,7 @@ def namespace_of(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
         yield lambda work: work()
         return
     seen = {os.stat("/proc/self/ns/net").st_ino}
-    for path in (path for place in PLACES for path in glob.iglob(place)):
+    for path in _namespace_paths():
         with suppress(OSError, CommandError):
             inode = os.stat(path).st_ino
             if inode in seen:
@@ -82,6 +82,16 @@ def namespace_of(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
         return
     with opened(path) as namespace:
         yield namespace.run
+
+
+def _namespace_paths() -> Iterator[str]:
+    """Yield the paths of network namespaces. Last come those that only a descriptor keeps, as a client's."""
+    for place in PLACES:
+        yield from glob.iglob(place)
+    for path in glob.iglob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            if os.readlink(path).startswith("net:["):
+                yield path
 
 
 def _has_interface(end: Mapping[str, str]) -> bool:

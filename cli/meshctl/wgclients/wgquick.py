@@ -35,6 +35,8 @@ def parse_server(text: str) -> Server:
     if (found := _SERVER.fullmatch(f"[{text}]" if bare_ipv6 else text)) is None:
         raise ValueError(f"{text[:80]!r} is not a host name or an address, with or without :PORT")
     host = found["host"] or f"[{ipaddress.IPv6Address(found['ip'])}]"
+    if re.fullmatch(r"[0-9.]+", host):  # no DNS name is all digits
+        host = address(host)
     return Server(host, number(int(found["port"]), 1) if found["port"] else None)
 
 

@@ -21,6 +21,7 @@ from tests.lab.labtools import Attach, NewNetwork, lose_state, reinstall, releas
 from tests.lab.sites import reaches, sites
 from tests.support import advice
 from tests.support.acceleration import accelerate, is_fast, is_silent
+from tests.support.lab_lanaddress import table
 from tests.support.laptop import Laptop, laptop_on
 from tests.support.safety import promise
 from tests.support.sockets import Server, ask, connect
@@ -323,6 +324,21 @@ def test_status_says_how_to_open_a_firewall(
 
 
 @long
+def test_add_warns_of_a_firewall_that_admits_only_the_other_hosts(own_lab: tuple[Lab, Laptop]) -> None:
+    lab, laptop = own_lab
+    one, two = lab.hosts
+    web = container(lab, one, "web")
+    assert one.json("client", "add", "blue", "phone")["warnings"] == []
+    rules = f"type filter hook input priority 0; policy drop; iif lo accept; ip saddr {two.address} accept;"
+    wires.nft(one.ns, f"table ip site {{ chain input {{ {rules} }}; }}")
+    done = one.meshctl("client", "add", "blue", "laptop")
+    laptop.up(done.stdout)
+    assert not laptop.pings(web)
+    advice.run(one, re.findall("to admit any, run: (.*)", done.stderr)[0])
+    laptop.reaches(web)
+
+
+@long
 @remedy("client-down")
 def test_a_client_outlives_the_daemon_and_returns_with_the_helper(
     lab2: Lab, overlay: str, attach: Attach, add: AddClient, laptop: Laptop
@@ -377,7 +393,16 @@ def test_trace_follows_a_clients_path_from_its_host(
     with tcp.Server(db.ns, "db", 80), tcp.Server(laptop.ns, "laptop", 80):
         for host, ends in ((one, ("laptop", "db")), (two, ("db", "laptop"))):
             done = host.meshctl("trace", *ends, "--port", "80")
-            assert done.returncode == 0, done.stdout + done.stderr
+            assert (done.returncode, "not tried" in done.stdout) == (0, False), done.stdout + done.stderr
+            assert "warn" not in done.stdout.lower()
+        with table(
+            db.ns, "table inet own { chain in { type filter hook input priority 0; tcp dport 80 drop; }; }"
+        ):
+            done = one.meshctl("trace", "laptop", "db", "--port", "80")
+            assert done.returncode == 1, done.stdout
+        near = attach(one, overlay)
+        done = one.meshctl("trace", "laptop", near.name, "--port", "80")
+        assert (done.returncode, "listen" in done.stdout.rpartition("wrong:")[2]) == (1, True), done.stdout
         done = one.meshctl("trace", attach(one, overlay).name, "laptop", "--port", "80")
         assert (done.returncode, "WRONG" in done.stdout) == (0, False), done.stdout + done.stderr
         laptop.down()

@@ -6,7 +6,7 @@ import itertools
 import pytest
 import trio
 
-from meshd.clients import helper, listing, removal
+from meshd.clients import firewall, helper, listing, removal
 from meshd.clients.add import ClientRequest, add
 from meshd.clients.keeper import DOWN, RESTORED
 from meshd.endpoints.detach import detach, release_other_boots
@@ -16,6 +16,8 @@ from meshd.model import Key, Kind
 from meshd.networks.networks import create_network
 from meshd.networks.removal import remove_network
 from meshd.policy.apply import routes as apply
+from meshd.services import manage
+from meshd.services.spec import ServiceRequest
 from meshd.state.networks.request import NetworkRequest
 from meshd.wire.hostkeys import public_key
 from tests.support.world import World, attach
@@ -73,6 +75,7 @@ async def site(monkeypatch):
     made = Site()
     made.ctx, made.remote = [await host.features.clients.part.get() for host in made.world.hosts]
     monkeypatch.setattr(helper, "ask", made.ask)
+    monkeypatch.setattr(firewall, "_read", lambda _: (4, [], None))
     await create_network(made.one, NetworkRequest("blue"))
     return made
 
@@ -95,10 +98,18 @@ async def test_the_hosts_private_key_is_not_stored(site):
 async def test_the_same_request_returns_the_same_settings_and_another_key_is_refused(site):
     first = await site.add()
     assert await add(site.ctx, ClientRequest("blue", "laptop", KEY)) == (first, False)
-    with pytest.raises(Conflict, match="already has a client laptop"):
+    with pytest.raises(Conflict, match="already has a client laptop") as refused:
         await site.add("LAPTOP", key=OTHER_KEY)
+    assert f"--public-key {KEY}" in refused.value.hint
     with pytest.raises(Conflict, match="already has a client laptop, on host1"):
         await add(site.remote, ClientRequest("blue", "laptop", KEY))
+
+
+async def test_a_services_name_gets_a_warning(site):
+    await manage.create(site.one.features.services.ctx, ServiceRequest("blue", "web", ("80",)))
+    assert (await site.add()).warnings == []
+    (warning,) = (await site.add("web")).warnings
+    assert "may become its backend" in warning
 
 
 async def test_a_containers_name_and_published_port_are_not_taken(site):

@@ -83,7 +83,7 @@ def test_server_replaces_the_hosts_address(meshctl, server, endpoint):
 @pytest.mark.parametrize(
     "flags",
     [
-        ("--server", "a" + INJECTED), ("--server", "a\n"), ("--server", "a:0"), ("--server", "a:65536"), ("--server", ""),
+        ("--server", "a" + INJECTED), ("--server", "a\n"), ("--server", "a:0"), ("--server", "a:65536"), ("--server", ""), ("--server", "192.0.2.999"),
         ("--public-key", SERVER_KEY[:-2]), ("--public-key", SERVER_KEY, "--qr"), ("--qr", "--json"),
     ],
 )  # fmt: skip
@@ -118,6 +118,13 @@ def test_a_host_behind_nat_warns_unless_a_server_is_given(daemon, meshctl):
     daemon.answers["POST /v1/clients"] = answer(behind_nat=True)
     assert "works only on its LAN" in meshctl("client", "add", "blue", "laptop").stderr
     assert "warning" not in meshctl("client", "add", "blue", "laptop", "--server", "home.example.org").stderr
+
+
+def test_the_notes_name_the_steps_that_remain(meshctl):
+    flags = "--server", "home.example.org:51820", "--public-key", SERVER_KEY
+    notes = meshctl("client", "add", "blue", "laptop", *flags).stderr
+    assert "listens on UDP port 17950, so a router must forward port 51820" in notes
+    assert "inserted the client's private key" in notes
 
 
 def test_rm_names_the_hosts_that_it_could_not_ask(meshctl):
