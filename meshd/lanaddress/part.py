@@ -48,5 +48,5 @@ class LanAddressPart:
         yield Hooks(
             index={Kind.LAN_CLAIMS: reporter.index},
             on_record={Kind.LAN_CLAIMS: reporter.claims_changed},
-            jobs=[Job(reporter.review)],
+            jobs=[Job(reporter.review, polls=lambda: reporter.troubled_at)],
         )

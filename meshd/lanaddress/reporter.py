@@ -18,7 +18,7 @@ class Reporter:
     def __init__(self, cluster: Cluster, table: ServiceTable, wanted: Wanted) -> None:
         self._cluster, self._table, self._wanted = cluster, table, wanted
         self._holders: dict[bytes, tuple[int, HostId]] = {}  # each address's latest term, and its holder
-        self._troubled_at: dict[bytes, float] = {}
+        self.troubled_at: dict[bytes, float] = {}  # since when each address has not been "held"
 
     def index(self, change: Change) -> None:
         """At start-up, note the holders in the stored records, which are no news."""
@@ -28,8 +28,9 @@ class Reporter:
                 self._holders[claim.ip] = max(held, self._holders.get(claim.ip, held))
 
     def claims_changed(self, _: object = None) -> None:
-        """Publish an event for each address that a host has taken."""
+        """Publish an event for each address that a host has taken, and note any trouble."""
         cluster = self._cluster
+        self.review()
         for ip, before, host in self._moves():
             cluster.events.publish(
                 "lan-address-moved",
@@ -58,11 +59,11 @@ class Reporter:
         claims = lanholders.all_claims(cluster) if self._wanted else {}
         states = {ip: lanholders.describe(cluster, ip, claims.get(ip, {})) for ip in self._wanted}
         troubled = {ip: each for ip, each in states.items() if each.state != "held"}
-        for ip in self._troubled_at.keys() - troubled.keys():
-            del self._troubled_at[ip]
+        for ip in self.troubled_at.keys() - troubled.keys():
+            del self.troubled_at[ip]
             cluster.alarms.clear(TROUBLE, text_ip(ip))
         for ip, each in troubled.items():
-            if now - self._troubled_at.setdefault(ip, now) >= TOLERATED_S:
+            if now - self.troubled_at.setdefault(ip, now) >= TOLERATED_S:
                 summary = f"LAN address {each.address} of service {', '.join(self._names(ip))}: {each.reason}"
                 cluster.alarms.report(TROUBLE(summary, each.advice, subject=each.address))
 
