@@ -47,7 +47,7 @@ class Served:
         self.networks: dict[NetworkId, bool] = {}
         """The networks that have services. The value is true if one of those services is published."""
         self.absent: set[Claim] = set()
-        """The claims on addresses that this host did not have when it last looked."""
+        """The claims on LAN addresses, and on addresses that this host did not have when it last looked."""
         self._claims: PortIndex[Claim] = PortIndex()
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()
 

@@ -162,7 +162,7 @@ class DataPlane:
             for claim in claims
             if claim in self.balancer.publishing.closed
         }
-        served.absent = {claim for claim in holders if not users.has_address(claim.ports)}
+        served.absent = {claim for claim in holders if not users.has_own_address(claim.ports)}
         self.balancer.ports_checked({claim: {*ports} for claim, ports in holders.items()})
         self._report(holders)
 

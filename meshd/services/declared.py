@@ -175,6 +175,8 @@ class DeclaredServices:
             await self._free_ports(settings, owner)
             try:
                 await manage.apply_label(cluster, self._ctx.service_table, service, settings, source)
+            except lanspec.AddressConflict:
+                raise  # a mistyped address must not take the working one away
             except Conflict:
                 # A new host port is in use. Close the dropped ones anyway: another label may wait for them.
                 await self._narrow(service, settings)

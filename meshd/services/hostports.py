@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from ipaddress import ip_network
+from typing import cast
 
 import msgspec
 
@@ -10,13 +11,14 @@ from meshd.errors import Conflict
 from meshd.hosts import queries
 from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
-from meshd.model import HostId, text_first
+from meshd.model import HostId, Kind, Service, text_first
 from meshd.plan import portranges, publish
 from meshd.plan.portranges import PROTOCOLS, PortRange
 from meshd.plan.publish import PortIndex, Publication
 from meshd.plan.served import Served
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.services import lanspec
 from meshd.state import capabilities
 
 NAMED_MAX = 5  # limit on the conflicts named in one error
@@ -47,15 +49,18 @@ QUERY = Query("service-ports", Question, list[Taken])
 class PortUsers:
     """A snapshot of the sockets, endpoints and other daemons that use this host's ports."""
 
-    def __init__(self, addresses: Collection[bytes]) -> None:
+    def __init__(self, addresses: Collection[bytes], lan_addresses: Iterable[bytes]) -> None:
         self._addresses = addresses
+        self._own_addresses = {*addresses}.difference(lan_addresses)
         self._users: PortIndex[str] = PortIndex()
 
     @classmethod
     async def read(cls, cluster: Cluster) -> "PortUsers":
         """Take the snapshot. Raises KernelError."""
         in_kernel, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
-        users = cls(await in_kernel(kernel.local_addresses))
+        addresses = await in_kernel(kernel.local_addresses)
+        services = (cast("Service", each.body) for each in cluster.store.live(Kind.SERVICE))
+        users = cls(addresses, (ip for each in services for ip in lanspec.packed(each.lan_addresses)))
         for other in await in_kernel(kernel.published_elsewhere):
             users._add(f"another cluster's daemon (table inet {other.table})", other)
         for listener in await in_kernel(kernel.listeners):
@@ -77,9 +82,11 @@ class PortUsers:
 
     def has_address(self, wanted: PortRange) -> bool:
         """Return whether this host has an address on which ``wanted`` would be open."""
-        if wanted.where is None or wanted.where.is_loopback or not wanted.where.prefixlen:
-            return True
-        return any(map(wanted.has_address, self._addresses))
+        return _is_open(wanted, self._addresses)
+
+    def has_own_address(self, wanted: PortRange) -> bool:
+        """Like ``has_address``, but without LAN addresses, which belong to services and not to a host."""
+        return _is_open(wanted, self._own_addresses)
 
     def holders(self, wanted: PortRange, families: Iterable[int]) -> dict[int, str]:
         """Return those ports of ``wanted`` that are in use in the IP versions ``families``, and by what."""
@@ -87,10 +94,16 @@ class PortUsers:
         versions = {*filter(wanted.has_family, families)}
         for holder, used in self._users.clashing(wanted.on_all_addresses()):
             # A socket on every address is no obstacle on a host that lacks the published address.
-            meets = self.has_address(wanted) if used.address is None else wanted.has_address(used.address)
+            meets = self.has_own_address(wanted) if used.address is None else wanted.has_address(used.address)
             if meets and versions.intersection(used.families()):
                 found |= {port: holder for port, _ in used.ports() if port in wanted.ports}
         return found
+
+
+def _is_open(wanted: PortRange, addresses: Iterable[bytes]) -> bool:
+    if wanted.where is None or wanted.where.is_loopback or not wanted.where.prefixlen:
+        return True
+    return any(map(wanted.has_address, addresses))
 
 
 async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
@@ -118,11 +131,15 @@ async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[Hos
 
 
 async def check(
-    cluster: Cluster, hosts: Collection[HostId], wanted: Sequence[PortRange], families: list[int]
+    cluster: Cluster,
+    hosts: Collection[HostId],
+    wanted: Sequence[PortRange],
+    families: list[int],
+    lan_addresses: tuple[str, ...],
 ) -> list[str]:
     """Ask the hosts whether the ports are free. Warn if some did not answer, or if none has an address.
 
-    Raises Conflict, naming the hosts on which a port is taken.
+    ``lan_addresses`` are those of the ports' service. Raises Conflict, naming the hosts that use a port.
     """
     singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain)
     question = Question(singles, families, tuple(str(each) for each in wanted if not each.is_plain))
@@ -134,10 +151,10 @@ async def check(
         if each.holder
     )
     if conflicts:
-        raise Conflict(
-            f"publish: {text_first(conflicts, NAMED_MAX)}; nothing was changed",
-            "choose another host port, or free this one; ss -lntup names the owner of a socket",
-        )
+        hint = "choose another host port, or free this one; ss -lntup names the owner of a socket"
+        if lan_addresses and any(each.where is None for each in wanted):
+            hint = f"publish the port only on the LAN address (ADDRESS:HOSTPORT:PORT), {hint}"
+        raise Conflict(f"publish: {text_first(conflicts, NAMED_MAX)}; nothing was changed", hint)
     silent = cluster.host_names(errors)
     unchecked = f"the published ports were not checked on {silent}, which did not answer"
     if silent:
@@ -146,5 +163,5 @@ async def check(
     return [
         f"no host has an address for {text}; the port opens on a host when it gets one"
         for text in question.ranges
-        if absent[text] == len(answers)
+        if absent[text] == len(answers) and not lanspec.with_ports(lan_addresses, (text,))
     ]

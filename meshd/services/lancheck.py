@@ -1,15 +1,19 @@
 """Asks the hosts whether a service's new LAN addresses are free, and whether any host can hold them."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest
 from meshd.hosts import queries
 from meshd.model import HostId, Service
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.query import Query
+from meshd.runtime.tables import Tables
 from meshd.services import lanholders, lanspec
+from meshd.services.lanspec import AddressConflict
+from meshd.state.networks.lan import LAN_DRIVERS
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -31,9 +35,9 @@ def in_use(services: Iterable[Service]) -> set[str]:
 
 
 def check_count(addresses: Collection[str]) -> None:
-    """Raise Conflict if a cluster cannot have this many LAN addresses."""
+    """Raise AddressConflict if a cluster cannot have this many LAN addresses."""
     if len(addresses) > lanspec.PER_CLUSTER_MAX:
-        raise Conflict(
+        raise AddressConflict(
             f"lan-address: the cluster would have more than {lanspec.PER_CLUSTER_MAX}; nothing was changed",
             "let services share an address, on different ports",
         )
@@ -42,18 +46,19 @@ def check_count(addresses: Collection[str]) -> None:
 async def check(cluster: Cluster, services: Iterable[Service], wanted: Collection[str]) -> list[str]:
     """Check those of the ``wanted`` addresses that no service has, and return warnings.
 
-    Raises BadRequest or Conflict.
+    Raises BadRequest or AddressConflict.
     """
     known = in_use(services) if wanted else set()
     if not (added := [text for text in wanted if text not in known]):
         return []
     check_count({*known, *added})
     answers, errors = await queries.ask_live(cluster, cluster.members.keys() - cluster.gone(), QUERY, added)
-    warnings = []
+    warnings: list[str] = []
     for text in added:
         found = {host: answer[text] for host, answer in sorted(answers.items()) if text in answer}
         _check_one_site(cluster, text, found)
         _check_free(cluster, text, found)
+        warnings += _unreachable_from(cluster, text)
         if any(each.on_lan for each in found.values()):
             continue
         if not errors:
@@ -66,12 +71,22 @@ async def check(cluster: Cluster, services: Iterable[Service], wanted: Collectio
     return warnings
 
 
+def _unreachable_from(tables: Tables, text: str) -> Iterator[str]:
+    """Warn of the macvlan and ipvlan networks on an address's LAN."""
+    for network in (each for each in tables.networks.values() if each.driver in LAN_DRIVERS):
+        if any(ip_address(text) in ip_network(each.cidr) for each in network.subnets):
+            yield (
+                f"containers on the {network.driver} network {network.name} cannot reach {text} while "
+                "their own host holds it; if they need the service, attach them to its network too"
+            )
+
+
 def _check_one_site(cluster: Cluster, text: str, found: dict[HostId, Found]) -> None:
     for host, each in found.items():
         for other in found:
             if found[other].on_lan and other.hex() in each.elsewhere:
                 reason, advice = lanholders.two_sites(cluster, text, host, other)
-                raise Conflict(f"lan-address: {reason}; nothing was changed", advice)
+                raise AddressConflict(f"lan-address: {reason}; nothing was changed", advice)
 
 
 def _check_free(cluster: Cluster, text: str, found: dict[HostId, Found]) -> None:
@@ -79,9 +94,9 @@ def _check_free(cluster: Cluster, text: str, found: dict[HostId, Found]) -> None
     for host, each in found.items():
         if each.unusable:
             what = f"lan-address: {text} is {each.unusable} on {cluster.host_name(host)}; nothing was changed"
-            raise Conflict(what, hint)
+            raise AddressConflict(what, hint)
     answer = next((each.answer for each in found.values() if each.answer), "")
     if answer and not any(each.held for each in found.values()):
-        raise Conflict(
+        raise AddressConflict(
             f"lan-address: the machine with the MAC {answer} uses {text}; nothing was changed", hint
         )

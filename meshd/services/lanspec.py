@@ -5,13 +5,17 @@ from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_address
 
-from meshd.errors import BadRequest
+from meshd.errors import BadRequest, Conflict
 from meshd.plan import portranges
 from meshd.plan.names import NAME_SERVERS
 
 CAPABILITY = "lan-address"
 PER_SERVICE_MAX = 8
 PER_CLUSTER_MAX = 128
+
+
+class AddressConflict(Conflict):
+    """The cluster cannot take a new LAN address. Nothing was changed."""
 
 
 def parse(texts: tuple[str, ...]) -> tuple[str, ...]:

@@ -316,7 +316,8 @@ async def check_published(
                 )
     await encryption.check(cluster, networks.facts(network))
     hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
-    return await hostports.check(cluster, hosts, added, spec.families_of(networks.facts(network)))
+    families = spec.families_of(networks.facts(network))
+    return await hostports.check(cluster, hosts, added, families, settings.lan_addresses)
 
 
 async def _write_new(

@@ -193,7 +193,8 @@ def _check_families(network: Network, settings: Settings) -> None:
         if (version := 6 if ":" in text else 4) not in families_of(network):
             raise BadRequest(
                 f"lan-address: {text} needs IPv{version}, which network {network.name} lacks",
-                "choose an address of the other family, or create the service on a network that has both",
+                "choose an address of the other family, or create the service on a network that has both: "
+                "meshctl network create NAME --ipv6",
             )
     for each in portranges.parse_known(settings.published):
         if each.where is not None and each.where.version not in families_of(network):

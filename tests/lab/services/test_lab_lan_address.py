@@ -1,10 +1,14 @@
 """A service's LAN addresses with real packets, in both families: failures, planned moves and conflicts."""
 
 import json
-import threading
+import os
+import re
+import signal
+import subprocess
+import sys
 import time
-from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +22,7 @@ from tests.support.lab_lanaddress import (
     MOVED_S,
     PORT,
     answering,
+    asking,
     cut_off,
     has,
     mac_of,
@@ -29,7 +34,7 @@ from tests.support.lab_lanaddress import (
 )
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, site_in
 from tests.support.safety import promise
-from tests.support.sockets import ask
+from tests.support.sockets import Server, ask
 
 V4, V6 = ADDRESSES
 WITHOUT_LAN_ADDRESSES = "ffeedbf2"  # 0.2.1559
@@ -89,25 +94,6 @@ def moves(host):
     return [(each["address"], each["from_host"], each["host"], each["here"]) for each in events]
 
 
-@contextmanager
-def asking(lab):
-    """Keep making requests to both addresses, and yield a count of the results that are no answers."""
-    stop, failures = threading.Event(), Counter()
-
-    def run():
-        while not stop.wait(0.005):
-            answers = (ask(lab.lan, ip, PORT, "udp", seconds=3) for ip in ADDRESSES)
-            failures.update(each for each in answers if isinstance(each, str))
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        yield failures
-    finally:
-        stop.set()
-        thread.join()
-
-
 @pytest.mark.guest
 def test_another_host_takes_over_after_a_power_loss_and_tells_the_clients(lab3, holder, tmp_path):
     for ip, client in zip(ADDRESSES, CLIENTS, strict=True):
@@ -145,7 +131,7 @@ def test_the_announcements_need_no_sysctl_and_a_holder_without_a_daemon_falls_si
 @pytest.mark.long
 def test_only_the_holder_answers_while_its_gossip_is_cut(lab3, holder, tmp_path):
     chain = "chain in { type filter hook input priority -5; th dport 7947 drop; th sport 7947 drop; }"
-    with table(holder.ns, f"table inet cut {{ {chain}; }}"), asking(lab3) as failures:
+    with table(holder.ns, f"table inet cut {{ {chain}; }}"), asking(lab3.lan) as failures:
         for host in lab3.hosts:
             host.wait_alive(1 if host is holder else 2)
         time.sleep(4)  # longer than the last candidate would wait
@@ -173,7 +159,7 @@ def test_one_holder_remains_after_a_partition_and_after_a_pulled_cable(lab3, hol
 
 @pytest.mark.long
 def test_the_addresses_stay_while_the_daemons_are_down_and_restart(lab3, holder):
-    with asking(lab3) as failures:
+    with asking(lab3.lan) as failures:
         holder.stop()
         for host in others(lab3, holder):
             host.kill()
@@ -232,7 +218,7 @@ def test_the_holder_yields_to_a_machine_that_starts_to_use_the_addresses(lab3, h
 @pytest.mark.long
 @pytest.mark.guest
 def test_drain_moves_the_addresses_first_and_warns_if_it_cannot(lab3, holder):
-    with asking(lab3) as failures:
+    with asking(lab3.lan) as failures:
         for _ in range(2):
             done = holder.meshctl("drain")
             assert (done.returncode, done.stderr, has(holder, V4), has(holder, V6)) == (0, "", False, False)
@@ -265,7 +251,7 @@ def test_apply_moves_the_addresses_to_another_service_without_losing_a_request(l
     before = [moves(host) for host in lab3.hosts]
     try:
         file.write_text(exported.replace("service.web", "service.shop"))
-        with asking(lab3) as failures:
+        with asking(lab3.lan) as failures:
             one.json("apply", "-f", str(file), "--prune")
         assert (failures, [each for each in holder.events() if each["kind"] == "conflict"]) == ({}, [])
         assert wait_for_holder(lab3.hosts, "shop") is holder
@@ -346,9 +332,87 @@ def test_an_address_that_a_provider_routes_is_held_by_a_host_with_a_route_for_it
 
 
 @pytest.mark.long
+def test_the_manuals_script_calls_the_provider_only_on_the_holder(lab3, holder, tmp_path):
+    page = (Path(__file__).parents[3] / "docs/lan-address.md").read_text()
+    script = re.search(r"(?m)^    address=.*\n(    .*\n)+", page)[0].replace("203.0.113.7", V4)
+    calls = tmp_path / "calls"
+
+    @contextmanager
+    def scripts():
+        calls.write_text("")
+        with ExitStack() as stack:
+            for host in lab3.hosts:
+                stand_in = f"assign-floating-ip() {{ echo {host.name} >>{calls}; }}\n"
+                environment = os.environ | {
+                    "MESHD_SOCKET": str(host.socket),
+                    "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+                }
+                argv = [*wires.netns_prefix(host.ns), "bash", "-c", stand_in + script]
+                process = stack.enter_context(subprocess.Popen(argv, env=environment, start_new_session=True))
+                stack.callback(os.killpg, process.pid, signal.SIGKILL)
+            yield
+
+    def callers():
+        wait_for("a call", MOVED_S, calls.read_text)
+        time.sleep(5)  # wrong calls would come by now
+        return {*calls.read_text().split()}
+
+    with scripts():
+        assert callers() == {holder.name}
+        calls.write_text("")
+        holder.json("drain")
+        heir = wait_for_holder(lab3.hosts)
+        assert callers() == {heir.name}
+    with scripts():  # the former holder's script now gets an old event
+        assert callers() == {heir.name}
+
+
+@pytest.mark.long
+def test_a_port_on_the_address_stays_open_beside_other_users_of_that_port(lab3, site, attach, overlay):
+    backend = site.backend(lab3.hosts[0], overlay)
+    with ExitStack() as stack:
+        for host in lab3.hosts:
+            stack.enter_context(closing(Server(host.ns, "sshd", 2222)))
+        published = [f"{where}:{port}:80" for where in (V4, f"[{V6}]") for port in (2222, PORT)]
+        site.create(overlay, published=published, lan_addresses=ADDRESSES)
+        holder = wait_for_holder(lab3.hosts)
+        proxy = site.backend(holder, overlay, "--publish", f"{PORT}:8000", label="app=proxy")
+        holder.stop()
+        holder.start()
+        time.sleep(10)  # the daemon checks the ports again, and would hand the addresses over
+        assert wait_for_holder(lab3.hosts) is holder
+        assert {ask(lab3.lan, ip, port)[0] for ip in ADDRESSES for port in (2222, PORT)} == {backend.name}
+        assert [ask(lab3.lan, holder.address, port)[0] for port in (2222, PORT)] == ["sshd", proxy.name]
+        assert [each for each in holder.status()["health"] if "port" in each] == []
+
+
+@pytest.mark.long
+def test_the_holders_macvlan_containers_are_told_to_use_the_services_network(
+    lab3, site, attach, new_network, overlay
+):
+    one = lab3.hosts[0]
+    yard = new_network(
+        "-d", "macvlan", "--parent", "eth0", "--subnet", "192.0.2.0/24", "--ip-range", "192.0.2.64/26"
+    )
+    site.backend(one, overlay)
+    service = site.create(overlay, published=PUBLISHED)
+    assert (
+        f"macvlan network {yard} cannot reach {V4}" in one.meshctl("service", "update", "web", *FLAGS).stderr
+    )
+    holder = wait_for_holder(lab3.hosts)
+    wait_until_served(attach(others(lab3, holder)[0], yard).ns, [V4])
+    caller = attach(holder, yard)
+    done = holder.meshctl("trace", caller.name, V4, "--port", str(PORT))
+    assert (done.returncode, "to the service's network too" in done.stdout) == (1, True), done.stdout
+    holder.json("attach", overlay, "--netns", caller.ns, "--ifname", "eth1")
+    wait_until_served(caller.ns, service["ips"], 80)
+    holder.json("detach", overlay, "--netns", caller.ns)
+
+
+@pytest.mark.long
 def test_a_released_version_is_named_and_a_holder_can_roll_back(lab3, site, holder, tmp_path):
     peer = others(lab3, holder)[0]
-    with released_package(lab3, WITHOUT_LAN_ADDRESSES) as package, asking(lab3) as failures:
+    with released_package(lab3, WITHOUT_LAN_ADDRESSES) as package, asking(lab3.lan) as failures:
         holder.stop()
         holder.start(package)
         wait_for_warning(peer, "its version of meshd cannot move it")

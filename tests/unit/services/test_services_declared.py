@@ -159,6 +159,17 @@ async def test_a_labels_lan_address_is_applied_and_removed_with_the_label(site):
     assert (site.service().lan_addresses, site.alarm()) == ((), "")
 
 
+async def test_a_label_with_a_taken_lan_address_leaves_the_working_one(site):
+    taken = {bytes((192, 0, 2, 1)): "an address"}
+    for host in site.world.hosts:
+        host.kernel.lan_addresses = SimpleNamespace(survey=lambda *_: Survey({}, {}, taken))
+    site.world.down.add(site.two.me)
+    web = await site.up(site.one, f"{PUBLIC} lan-address=192.0.2.50")
+    await site.recreate(web, f"{PUBLIC} lan-address=192.0.2.1")
+    assert site.service().lan_addresses == ("192.0.2.50",)
+    assert "nothing was changed" in site.alarm()
+
+
 async def test_trace_does_not_blame_the_alias_of_a_container_that_declares_nothing(site):
     await site.down(await site.up(site.one, "80"))
     await site.up(site.one, "", "blog/web")
