@@ -1,7 +1,7 @@
 """For how long a service's LAN addresses are not served when their holder loses power, is drained, or when
 `apply` gives them to another service. A client with a warm neighbour cache connects all the time.
 
-    bench_lanaddress.py [ROUNDS]
+    bench_lanaddress.py [ROUNDS [HOSTS]]
 """
 
 import random
@@ -73,9 +73,9 @@ def one_round(lab, name, next_name):
         one.json("apply", "-f", str(file), "--prune")
 
 
-def main(rounds):
+def main(rounds=10, hosts=3):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        lab = Lab.up(3, Path(folder) / "lab")
+        lab = Lab.up(hosts, Path(folder) / "lab")
         stack.callback(lab.down)
         lab.hosts[0].json("network", "create", "blue", "--ipv6")
         for host in lab.hosts:
@@ -94,4 +94,4 @@ def main(rounds):
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if sys.argv[1:] else 10)
+    main(*map(int, sys.argv[1:]))
