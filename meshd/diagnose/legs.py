@@ -191,7 +191,8 @@ class Way:
     def crosses_subnets(self) -> bool:
         """Whether the target's address is in another subnet of the source's network."""
         path = self.path
-        return not self.on_link and any(ip_address(path.target.ip) in ip_network(net) for net in path.subnets)
+        others = {*path.subnets} - {path.subnet} if path.subnet else ()
+        return any(ip_address(path.target.ip) in ip_network(each) for each in others)
 
     @property
     def bridged(self) -> bool:

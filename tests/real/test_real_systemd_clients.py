@@ -34,6 +34,7 @@ def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade
             laptop.up(host.run("meshctl", "client", "add", NETWORK, "laptop").stdout)
             laptop.reaches(address)
             assert laptop.resolves("db") == {address}
+            assert "not tried" not in host.sh("meshctl trace laptop db")
             assert "█" in host.sh(f"LANG=C.UTF-8 meshctl client add {NETWORK} phone --qr --port 443")
             other.run("meshctl", "client", "rm", NETWORK, "phone")
 

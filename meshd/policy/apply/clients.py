@@ -120,10 +120,11 @@ async def remove_all(ctx: ClientContext, clients: Sequence[ClientShape]) -> None
 
 
 async def add_all(ctx: ClientContext, requests: Sequence[ClientRequest]) -> list[str]:
-    """Add clients on this host, and return the commands that print their files."""
+    """Add clients on this host, and return their warnings and the commands that print their files."""
     notes = []
     for each in sorted(requests, key=lambda each: each.port is None):  # fixed ports first
-        await add.add(ctx, each)
+        settings, _ = await add.add(ctx, each)
+        notes += settings.warnings
         command = shell.meshctl("client", "add", each.network, each.name, "--public-key", each.public_key)
         notes.append(f"client {each.name} needs a new WireGuard file; to print it, run: {command}")
     return notes
