@@ -11,10 +11,10 @@ from tests.support.resources import in_use, unlisted
 from tests.support.world import World
 
 
-def test_the_tables_of_all_features_use_exactly_the_listed_resources(netns, monkeypatch):
+async def test_the_tables_of_all_features_use_exactly_the_listed_resources(netns, monkeypatch):
     rulesets = [transit.Guard()]
     monkeypatch.setattr(FakeReconciler, "manage", lambda _, ruleset: rulesets.append(ruleset))
-    World()
+    await World().hosts[0].features.lan_address.part.get()
     script = [firewall.render(gossip_port=GOSSIP_PORT, vxlan_port=VXLAN_PORT)]
     script += [each.text(f"meshd_{each.name}") for each in rulesets]
     netns.run("nft", "-f", "-", input="\n".join(script))

@@ -35,7 +35,9 @@ def shown(page: Path) -> list[str]:
     text = page.read_text()
     blocks = re.findall(r"(?m)^ {4,}.*$", text)
     quoted = re.findall(r"`([^`\n]+)`", re.sub(r"(?m)^ {4,}.*$", "", text))
-    lines = [re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| kubectl .*", "", each) for each in (*blocks, *quoted)]
+    lines = [
+        re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| (kubectl|grep) .*", "", each) for each in (*blocks, *quoted)
+    ]
     lines = [part.replace("meshctl -o json ", "meshctl ") for each in lines for part in each.split(" && ")]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
 

@@ -103,7 +103,7 @@ def test_install_has_systemd_and_the_network_managers_that_run_read_what_it_wrot
     programs.answers["systemctl is-active --quiet systemd-networkd.service"] = (3, "", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "")
-    assert done.stdout.startswith("wrote 28 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 29 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [
         *APPLIED,
         "systemctl daemon-reload",
@@ -211,7 +211,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 28 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
+    assert done.stdout == "removed 29 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
@@ -250,7 +250,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 30 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 31 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
