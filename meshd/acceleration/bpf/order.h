@@ -10,7 +10,7 @@
  */
 #pragma once
 
-#include "maps.h"
+#include "packet.h"
 
 struct tickets {
 	__u16 issued, collected;
@@ -42,7 +42,7 @@ static __always_inline void collect_ticket(struct __sk_buff *skb)
 	struct tickets *tickets;
 	struct ethhdr eth;
 
-	if (!skb->tc_index || bpf_skb_load_bytes(skb, 0, &eth, sizeof(eth)))
+	if (!skb->tc_index || !read_header(skb, 0, &eth, sizeof(eth)))
 		return;
 	tickets = tickets_of(&eth);
 	if (tickets)

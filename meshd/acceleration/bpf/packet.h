@@ -2,8 +2,7 @@
 /*
  * Reads a container's frame and looks up its two ends.
  *
- * Headers are copied to the stack. A NIC's driver may leave them outside the packet's linear part, where a
- * program cannot read them directly.
+ * Headers are copied to the stack, so the same code works wherever a NIC's driver has left them.
  */
 #pragma once
 
@@ -38,14 +37,26 @@ struct packet {
 
 	struct address source, destination;
 	struct location sender, receiver;
-	__u32 transport_at;	/* the offset of the TCP, UDP or ICMP header in the skb */
-	__u32 transport_bytes;	/* the length of that header and its payload */
+	__u32 transport_bytes;	/* the length of the TCP, UDP or ICMP header and its payload */
+	__u8 transport_at;	/* the offset of that header in the skb */
 	__u8 protocol;
 };
 
 static __always_inline bool is_ipv4(const struct packet *packet)
 {
 	return packet->eth.h_proto == bpf_htons(ETH_P_IP);
+}
+
+/* Copies a header of constant size. Only one outside the packet's linear part needs the slower helper. */
+static __always_inline bool read_header(struct __sk_buff *skb, __u32 at, void *header, __u32 bytes)
+{
+	const void *start = (void *)(long)skb->data + at;
+
+	barrier_var(start); /* or clang computes the pointer twice, and the verifier misses the check */
+	if (start + bytes > (void *)(long)skb->data_end)
+		return !bpf_skb_load_bytes(skb, at, header, bytes);
+	__builtin_memcpy(__builtin_assume_aligned(header, 2), __builtin_assume_aligned(start, 2), bytes);
+	return true;
 }
 
 /* Adds up 32-bit words for an Internet checksum (RFC 1071). `bytes` is a constant of at most 40. */
@@ -80,7 +91,7 @@ static __always_inline bool is_plain_ipv4(const struct iphdr *ip, __u32 bytes)
 /* Reads the Ethernet and IP headers of the frame that starts at offset `at`. Fails unless it is IP. */
 static __always_inline bool read_addresses(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
-	if (bpf_skb_load_bytes(skb, at, &packet->eth, ETH_HLEN + sizeof(packet->ip4)))
+	if (!read_header(skb, at, &packet->eth, ETH_HLEN + sizeof(packet->ip4)))
 		return false;
 	if (is_ipv4(packet)) {
 		packet->source = (struct address){ .version = 4, .ip = { packet->ip4.saddr } };
@@ -89,7 +100,7 @@ static __always_inline bool read_addresses(struct __sk_buff *skb, __u32 at, stru
 		packet->transport_at = at + ETH_HLEN + sizeof(packet->ip4);
 	} else {
 		if (packet->eth.h_proto != bpf_htons(ETH_P_IPV6) ||
-		    bpf_skb_load_bytes(skb, at + ETH_HLEN, &packet->ip6, sizeof(packet->ip6)))
+		    !read_header(skb, at + ETH_HLEN, &packet->ip6, sizeof(packet->ip6)))
 			return false;
 		packet->source.version = packet->destination.version = 6;
 		__builtin_memcpy(packet->source.ip, &packet->ip6.saddr, sizeof(packet->source.ip));
@@ -113,8 +124,8 @@ static __always_inline bool is_plain(const struct packet *packet)
 static __always_inline bool read_transport(struct __sk_buff *skb, struct packet *packet)
 {
 	if (packet->protocol == IPPROTO_TCP)
-		return !bpf_skb_load_bytes(skb, packet->transport_at, &packet->tcp, sizeof(packet->tcp));
-	return !bpf_skb_load_bytes(skb, packet->transport_at, &packet->udp, sizeof(packet->udp));
+		return read_header(skb, packet->transport_at, &packet->tcp, sizeof(packet->tcp));
+	return read_header(skb, packet->transport_at, &packet->udp, sizeof(packet->udp));
 }
 
 /* Copies an address's entry to `found`. Fails if there is none, or if the entry has another MAC. */

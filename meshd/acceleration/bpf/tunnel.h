@@ -179,7 +179,7 @@ static __always_inline bool read_tunnel(struct __sk_buff *skb, const struct unde
 					struct tunnel *tunnel)
 {
 	return skb->protocol == bpf_htons(ETH_P_IP) && skb->pkt_type == PACKET_HOST && !skb->vlan_present &&
-	       skb->ifindex == underlay->device && !bpf_skb_load_bytes(skb, ETH_HLEN, tunnel, TUNNEL_BYTES) &&
+	       skb->ifindex == underlay->device && read_header(skb, ETH_HLEN, tunnel, TUNNEL_BYTES) &&
 	       tunnel->ip.protocol == IPPROTO_UDP && tunnel->ip.ihl == 5 && tunnel->ip.daddr == underlay->vtep &&
 	       !(tunnel->ip.frag_off & bpf_htons(IP_FRAGMENT_OFFSET)) && tunnel->udp.dest == underlay->port;
 }

@@ -3,6 +3,7 @@
 Layout: linux/virtio_net.h (virtio_net_hdr), by which a packet socket sets and reports those states."""
 
 import contextlib
+import mmap
 import socket
 import struct
 from typing import NamedTuple
@@ -116,6 +117,29 @@ class Tap(contextlib.AbstractContextManager):
                 patch(data, start + offset, checksum(data[start:])) if flags & _NEEDS_CHECKSUM else data
             )
         return found
+
+
+class PagedSender:
+    """Sends frames of which only the Ethernet header is in the packet's linear part, as some drivers leave them.
+
+    The kernel builds such packets from a transmit ring (linux/if_packet.h: tpacket_req, tpacket_hdr)."""
+
+    _PACKET_TX_RING, _SEND_REQUEST = 13, 1
+    _SLOT = struct.Struct("=QI20x")  # status, the frame's length
+
+    def __init__(self, stack, netns, device):
+        self._socket = stack.enter_context(open_socket(netns, socket.AF_PACKET, socket.SOCK_RAW))
+        self._socket.setblocking(True)  # so that `send` waits until the ring's only slot is free again
+        ring = struct.pack("=4I", mmap.PAGESIZE, 1, mmap.PAGESIZE, 1)
+        self._socket.setsockopt(SOL_PACKET, self._PACKET_TX_RING, ring)
+        self._socket.bind((device, 0))
+        self._ring = stack.enter_context(mmap.mmap(self._socket.fileno(), mmap.PAGESIZE))
+
+    def send(self, *frames):
+        for frame in frames:
+            slot = self._SLOT.pack(self._SEND_REQUEST, len(frame.data)) + frame.data
+            self._ring[: len(slot)] = slot
+            self._socket.send(b"")
 
 
 def waiting(sock):

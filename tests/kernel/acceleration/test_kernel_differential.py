@@ -8,6 +8,7 @@ import itertools
 import random
 import socket
 import struct
+from contextlib import ExitStack
 from typing import NamedTuple
 
 import pytest
@@ -292,6 +293,14 @@ def test_packets_from_the_underlay(overlay, version):
             overlay, sender, overlay.server, version, cases, overlay.second, ["decapsulated"]
         )
     assert seen["a damaged payload"][1] == [DATA[:100]] * REPEATS
+
+
+@pytest.mark.parametrize("overlay", ["offloads"], indirect=True)
+def test_packets_whose_headers_are_outside_the_linear_part(overlay, version):
+    with ExitStack() as stack:
+        sender = crafted.PagedSender(stack, overlay.first.netns, NIC)
+        cases = underlay_cases(overlay, version)
+        compare_cases(overlay, sender, overlay.server, version, cases, overlay.second, ["decapsulated"])
 
 
 @on_all_wires
