@@ -34,7 +34,8 @@ from tests.lab.labtools import released_package
 from tests.support.acceleration import WITHOUT_ACCELERATION, accelerate
 
 PORT = 7777  # the port of trips.c
-TRAFFIC = {"udp": ("UDP trip", 300), "rr": ("TCP trip", 300), "tcp": ("bulk", 30)}  # the title, trips a round
+# For each kind of trips.c: the column's title, and the trips in a round.
+TRAFFIC = {"udp": ("UDP trip", 300), "rr": ("TCP trip", 300), "tcp": ("bulk", 30), "crr": ("new TCP", 30)}
 FAST, PLAIN, EARLIER, DOCKER = "accelerated", "not accelerated", "earlier commit", "accelerated, under Docker"
 VXLAN, HOST_GW, SWARM = "flannel's VXLAN", "flannel's host-gw", "Docker Swarm"
 DIRECT_ROWS = [

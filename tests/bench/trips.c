@@ -2,8 +2,8 @@
  * thread on one processor, so that all the kernel does for them on the way is this thread's time (veth hands a packet on
  * in the same softirq, which runs as the sender leaves the kernel). Other load hardly shows: rounds differ by a percent.
  *
- * Usage: trips udp|tcp|rr COUNT ROUNDS CLIENT,SERVER,ADDRESS...; namespaces by name, ADDRESS the server's, IPv4. A trip is 64
- * bytes there and back (udp, and rr by TCP), or 256 KiB there (tcp).
+ * Usage: trips udp|tcp|rr|crr COUNT ROUNDS CLIENT,SERVER,ADDRESS...; namespaces by name, ADDRESS the server's, IPv4. A trip is 64
+ * bytes there and back (udp, and rr by TCP), the same on a new TCP connection (crr), or 256 KiB there (tcp).
  * With a fourth field, the client calls that address instead, such as a service's, and with a fifth, that port.
  * The pairs take turns; prints a line for each with nanoseconds a trip, ROUNDS of them. */
 #define _GNU_SOURCE
@@ -21,7 +21,9 @@
 enum { PORT = 7777, SMALL = 64, LARGE = 256 << 10, ROOM = 4 << 20, WAIT_S = 5 };
 
 struct pair {
-    int client, server;
+    int client, server, listener;
+    const char *netns; /* the client's */
+    struct sockaddr_in called;
     double *took;
 };
 
@@ -32,13 +34,17 @@ static void check(int bad, const char *what) {
     }
 }
 
-static int socket_in(const char *netns, int type) {
+static void enter(const char *netns) {
     char path[256];
     snprintf(path, sizeof path, "/run/netns/%s", netns);
-    int there = open(path, O_RDONLY | O_CLOEXEC), room = ROOM, one = 1;
+    int there = open(path, O_RDONLY | O_CLOEXEC);
     check(there < 0 || setns(there, CLONE_NEWNET), path);
     close(there);
-    int made = socket(AF_INET, type, 0);
+}
+
+static int socket_in(const char *netns, int type) {
+    enter(netns);
+    int made = socket(AF_INET, type, 0), room = ROOM, one = 1;
     struct timeval wait = {.tv_sec = WAIT_S};
     setsockopt(made, SOL_SOCKET, SO_REUSEADDR, &one, sizeof one);
     setsockopt(made, SOL_SOCKET, SO_SNDBUFFORCE, &room, sizeof room);
@@ -62,12 +68,14 @@ static void connect_pair(struct pair *pair, char *said, int type) {
     check(called && inet_pton(AF_INET, called, &at.sin_addr) != 1, called);
     char *port = strtok(NULL, ",");
     if (port) at.sin_port = htons(atoi(port));
+    pair->netns = client;
+    pair->called = at;
     pair->client = socket_in(client, type);
     check(connect(pair->client, (void *)&at, sizeof at), "connect");
     if (type == SOCK_STREAM) {
         pair->server = accept(listener, NULL, NULL);
         check(pair->server < 0, "accept");
-        close(listener);
+        pair->listener = listener;
         return;
     }
     check(send(pair->client, &byte, 1, 0) != 1, "send");
@@ -80,6 +88,16 @@ static void there_and_back(struct pair *pair) {
     char packet[SMALL] = {0};
     check(send(pair->client, packet, SMALL, 0) != SMALL || recv(pair->server, packet, SMALL, 0) != SMALL, "there");
     check(send(pair->server, packet, SMALL, 0) != SMALL || recv(pair->client, packet, SMALL, 0) != SMALL, "back");
+}
+
+static void short_connection(struct pair *pair) {
+    struct pair fresh = {.client = socket(AF_INET, SOCK_STREAM, 0)};
+    check(connect(fresh.client, (void *)&pair->called, sizeof pair->called), "connect");
+    fresh.server = accept(pair->listener, NULL, NULL);
+    check(fresh.server < 0, "accept");
+    there_and_back(&fresh);
+    close(fresh.client);
+    close(fresh.server);
 }
 
 static void there(struct pair *pair) {
@@ -103,6 +121,7 @@ int main(int argc, char **argv) {
     if (argc < 5) return 2;
     int stream = strcmp(argv[1], "udp") != 0, count = atoi(argv[2]), rounds = atoi(argv[3]), pairs = argc - 4;
     void (*trip)(struct pair *) = strcmp(argv[1], "tcp") ? there_and_back : there;
+    if (!strcmp(argv[1], "crr")) trip = short_connection;
     struct pair *all = calloc(pairs, sizeof *all);
     cpu_set_t one;
     CPU_ZERO(&one);
@@ -115,6 +134,7 @@ int main(int argc, char **argv) {
     for (int round = -1; round < rounds; round++) /* the first is not counted: connections open their windows */
         for (int turn = 0; turn < pairs; turn++) {
             struct pair *pair = all + (turn + round + 1) % pairs;
+            enter(pair->netns);
             double before = used_ns();
             for (int n = 0; n < count; n++) trip(pair);
             if (round >= 0) pair->took[round] = (used_ns() - before) / count;
