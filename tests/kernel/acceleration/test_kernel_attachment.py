@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
@@ -96,6 +97,15 @@ def test_the_qdisc_stays_for_a_filter_that_came_later(device, hook):
     device.detach()
     assert "u32" in device.tc(f"filter show dev dev0 {hook}")
     assert filters.NAME not in device.state()
+
+
+@pytest.mark.parametrize("others", [[], ["qdisc add dev dev0 clsact"]])
+def test_a_purge_detaches_what_a_killed_daemon_has_left(device, others):
+    device.tc(*others)
+    before = device.state()
+    device.attach()
+    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/forget"))
+    assert device.state() == before
 
 
 def test_the_policy_barrier_shares_the_qdisc(device):
