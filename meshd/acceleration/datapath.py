@@ -13,6 +13,7 @@ from meshd.acceleration.maps import Address, Location, Maps, Role, Underlay
 from meshd.acceleration.plan import Entry, Handle, Plan
 from meshd.errors import KernelError
 from meshd.kernel import failures
+from meshd.kernel.host import brnetfilter
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.model import EndpointId, HostFacts, NetworkId
 from meshd.plan.rulesets import Changes, Ruleset
@@ -42,6 +43,7 @@ class Datapath:
         self._written: dict[EndpointId, list[Address]] = {}
         self._attached: set[int] = set()  # the ifindexes of the devices that have this object's programs
         self._usable: dict[int, bool] = {}  # the results of ``_attach`` since the last comparison
+        self._queues: dict[int, set[str]] = {}  # the devices' qdiscs at the last comparison
         self._spared: set[str] = set()
         self._me: HostFacts | None = None
         self._nic = 0  # the ifindex of the NIC that has a filter
@@ -79,6 +81,7 @@ class Datapath:
             networks = written.parts.keys() | self._plan.networks()
             self._plan.follow(written.view, written.parts, dict.fromkeys(networks, frozenset()))
             self._written, self._usable, self._running = {}, {}, True
+            self._read_queues()
             self._write(self._maps.entries)
             self._me = written.view.hosts.get(written.view.me)
             self._choose_tunnel()
@@ -154,6 +157,13 @@ class Datapath:
         with self._switches:
             self._maps.set_underlay(None if self._held else wanted)
 
+    def _read_queues(self) -> None:
+        self._queues = filters.queues(self._netlink)
+        # fq has a queue for each socket, and br_netfilter separates a sample from its socket.
+        has_fq = any("fq" in kinds for kinds in self._queues.values())
+        with self._switches:
+            self._maps.sample_udp(has_fq and (brnetfilter.is_on(4) or brnetfilter.is_on(6)))
+
     def _exclusions(self, written: Written) -> Iterator[tuple[Handle, str]]:
         yield from filter(None, (plan.exclusion(name, element) for name, element in written.elements()))
         yield from ((port, plan.ISOLATED) for port in written.barred_ports)
@@ -166,11 +176,19 @@ class Datapath:
         stale: dict[Address, Location | None] = dict.fromkeys(suspect)
         fresh: dict[Address, Location] = {}
         index_of = functools.cache(self._netlink.index_of)
-        for id_, entry in self._plan.take_changes().items():
+        changes = self._plan.take_changes()
+        vxlans = {entry.vni: index_of(entry.device) for entry in changes.values() if entry and entry.vtep}
+        # Encapsulated packets would skip a VXLAN device's qdisc, and overtake those that wait in it.
+        unusable = {
+            vni
+            for vni, index in vxlans.items()
+            if index and (index in self._queues or not self._attach(index, "vxlan"))
+        }
+        for id_, entry in changes.items():
             stale |= dict.fromkeys(self._written.pop(id_, ()))
             if entry is None or not (index := index_of(entry.device)):
                 continue
-            if self._attach(index, "vxlan" if entry.vtep else "port"):
+            if entry.vni not in unusable and (entry.vtep or self._attach(index, "port")):
                 self._written[id_] = [Address(entry.vni, ip) for ip in entry.ips]
                 fresh |= dict.fromkeys(self._written[id_], _location(entry, index))
             elif not entry.vtep:
@@ -207,7 +225,8 @@ class Datapath:
             reason = "another program filters the host's interface with tc"
         if me is None or reason:
             self._set_underlay(None)
-            self._nic = 0
+            # An idle filter stays, because adding or deleting its qdisc drops the NIC's queued packets.
+            self._nic = before if before == index else 0
         else:
             self._set_underlay(Underlay(index, me.vtep, self._vxlan_port))
             self._nic = index

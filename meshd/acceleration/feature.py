@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import trio
 
-from meshd.acceleration.rules import Sampling
+from meshd.acceleration.rules import Closing, Sampling
 from meshd.acceleration.status import MARKER, AccelerationShape
 from meshd.feature import Feature, Metric
 from meshd.hosts.reload import Reloaded
@@ -28,6 +28,7 @@ class Accelerator:
         self._cluster = cluster
         self._prober = prober
         self.rules = Sampling()
+        self.closing = Closing()
         self._session: Session | None = None
         self._reloaded = trio.Event()
         self._captures = 0
@@ -40,11 +41,10 @@ class Accelerator:
 
     async def run(self) -> None:
         """Follow the setting until cancelled."""
-        settings = self._cluster.settings
-        marker = Path(settings.host.run_dir, MARKER)
-        if not settings.acceleration.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
-            await self._remove_leftovers(marker)
+        marker = Path(self._cluster.settings.host.run_dir, MARKER)
         while True:
+            if not self.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
+                await self._remove_leftovers(marker)
             await self._until(enabled=True)
             await self._run_session()
 
@@ -53,14 +53,18 @@ class Accelerator:
         from meshd.acceleration import leftovers
 
         cluster = self._cluster
-        await leftovers.remove(cluster.reconciler, self.rules, cluster.settings.vxlan.port, marker)
+        await leftovers.remove(cluster.reconciler, self.rules, cluster.settings.vxlan.port)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leftovers.outlast_endpoints, cluster, self.closing, marker)
+            await self._until(enabled=True)
+            nursery.cancel_scope.cancel()
 
     @on_demand
     async def _run_session(self) -> None:
         from meshd.acceleration.session import Session
 
         async with trio.open_nursery() as nursery:
-            self._session = Session(self._cluster, self.rules, self._objection)
+            self._session = Session(self._cluster, self.rules, self.closing, self._objection)
             nursery.start_soon(self._session.run)
             await self._until(enabled=False)
             nursery.cancel_scope.cancel()
@@ -81,9 +85,10 @@ class Accelerator:
         if self._captures:
             return "meshctl capture is running"
         # The probes take the kernel's path. A firewall that stops them must stop accelerated packets too.
-        return (
-            "a path to another host is broken" if any(not p.encrypted for p in self._prober.broken()) else ""
-        )
+        # Hosts behind NAT or a relay count as broken too, but the programs have no entries for them.
+        broken = {path.host for path in self._prober.broken() if not path.encrypted}
+        indirect = self._cluster.node.routes.topology.indirect
+        return "a path to another host is broken" if broken - indirect else ""
 
     def _review_soon(self) -> None:
         if self._session is not None:
@@ -102,10 +107,10 @@ class Accelerator:
             self._captures -= 1
             self._review_soon()
 
-    def update_alarm(self) -> None:
-        """Raise or clear the alarm that acceleration is not active."""
+    async def review(self) -> None:
+        """Follow the changes that come with no event, and update the alarms."""
         if self._session is not None:
-            self._session.update_alarm()
+            await self._session.review()
 
     def status(self) -> AccelerationShape:
         """Describe the state of acceleration."""
@@ -152,6 +157,6 @@ class AccelerationFeature(Feature):
         yield Hooks(
             on_event={Reloaded: accelerator.reloaded},
             tasks=[accelerator.run],
-            jobs=[Job(accelerator.update_alarm, polls=lambda: accelerator.enabled)],
-            rulesets=[accelerator.rules],
+            jobs=[Job(accelerator.review, polls=lambda: accelerator.enabled)],
+            rulesets=[accelerator.rules, accelerator.closing],
         )

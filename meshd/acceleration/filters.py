@@ -10,6 +10,7 @@ port. Layouts: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
 import errno
 import socket
 import struct
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshd.kernel import failures
@@ -75,8 +76,17 @@ def detach(link: Netlink, device: int, cluster: int) -> None:
 
 def detach_all(link: Netlink, cluster: int) -> None:
     """Delete the cluster's filters from all devices, including those that an earlier daemon attached."""
-    for device in _qdiscs(link):
+    for device in [device for device, parent, _ in _qdiscs(link) if parent == tc.TC_H_CLSACT]:
         detach(link, device, cluster)
+
+
+def queues(link: Netlink) -> dict[int, set[str]]:
+    """Map the ifindex of each device that queues outgoing packets to the kinds of its qdiscs."""
+    found: dict[int, set[str]] = {}
+    for device, parent, kind in _qdiscs(link):
+        if parent != tc.TC_H_CLSACT and kind != "noqueue":
+            found.setdefault(device, set()).add(kind)
+    return found
 
 
 def inspect(link: Netlink, device: int, cluster: int) -> Seen:
@@ -103,14 +113,11 @@ def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
     return found
 
 
-def _qdiscs(link: Netlink) -> dict[int, str]:
-    """Map the ifindex of each device that has a ``clsact`` or ``ingress`` qdisc to that word."""
+def _qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
+    """Yield the device, parent and kind of each qdisc."""
     chunks = link.dump(frames.request(tc.RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
-    return {
-        device: frames.text(attributes.get(tc.TCA_KIND))
-        for (_, device, _, parent, _), attributes in frames.parse(chunks, tc.RTM_NEWQDISC, _TCMSG)
-        if parent == tc.TC_H_CLSACT
-    }
+    for (_, device, _, parent, _), attributes in frames.parse(chunks, tc.RTM_NEWQDISC, _TCMSG):
+        yield device, parent, frames.text(attributes.get(tc.TCA_KIND))
 
 
 def _kind(link: Netlink, device: int) -> str:

@@ -26,6 +26,13 @@ _U32 = struct.Struct("=I")
 _ADDRESS = struct.Struct("=II16s")  # VNI, IP version, address
 _LOCATION = struct.Struct("=I4sI6s??")  # ifindex, VTEP, serial, MAC, remote, publishes
 _UNDERLAY = struct.Struct("=I4s2sHH2x")  # ifindex, VTEP, VXLAN port, first and last source port
+_SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHH")
+
+
+class _Settings(NamedTuple):
+    underlay: bytes = b""
+    sample_all: bool = False
+    sample_udp: bool = False
 
 
 class Address(NamedTuple):
@@ -62,8 +69,7 @@ class Maps:
         self._entries: dict[Address, Location] = {}
         self._users: Counter[int] = Counter()  # the number of entries, by device
         self._serials = itertools.count(1)
-        self._underlay = bytes(_UNDERLAY.size)
-        self._sample_all = False
+        self._settings = _Settings()
 
     def close(self) -> None:
         """End acceleration. Filters that are still attached no longer do anything."""
@@ -107,11 +113,15 @@ class Maps:
                 first, last = map(int, _SOURCE_PORTS.read_text().split())
             port = underlay.port.to_bytes(2, "big")
             value = _UNDERLAY.pack(underlay.device, _ipv4(underlay.vtep), port, first, last)
-        self._configure(value, sample_all=self._sample_all)
+        self._configure(self._settings._replace(underlay=value))
 
     def sample_all(self, on: bool) -> None:
         """Send all packets over the bridge, still hidden from conntrack, or end that. Raises KernelError."""
-        self._configure(self._underlay, sample_all=on)
+        self._configure(self._settings._replace(sample_all=on))
+
+    def sample_udp(self, on: bool) -> None:
+        """Do the same for the UDP packets to other hosts. Raises KernelError."""
+        self._configure(self._settings._replace(sample_udp=on))
 
     def counters(self) -> dict[str, int]:
         """Return the number of packets on each of PATHS since loading. Raises KernelError."""
@@ -124,9 +134,9 @@ class Maps:
             totals[path] = sum(per_cpu)
         return totals
 
-    def _configure(self, underlay: bytes, *, sample_all: bool) -> None:
-        self._put("settings", _U32.pack(0), underlay + _U32.pack(sample_all))
-        self._underlay, self._sample_all = underlay, sample_all
+    def _configure(self, settings: _Settings) -> None:
+        self._put("settings", _U32.pack(0), _SETTINGS.pack(*settings))
+        self._settings = settings
 
     def _add(self, address: Address, location: Location) -> None:
         vtep = location.vtep and _ipv4(location.vtep)

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
-from meshd.model import EndpointId, Network, NetworkId
+from meshd.model import Endpoint, EndpointId, Network, NetworkId
+from meshd.plan import names
 from meshd.plan.elements import Element
 from meshd.plan.objects import FdbKey, FdbTarget, Port
 from meshd.plan.part import Part
@@ -59,6 +60,14 @@ def exclusion(ruleset: str, element: Element) -> tuple[Handle, str] | None:
     if (reason := EXCLUDING.get((ruleset, element.set))) is None:
         return None
     return element.key.rstrip(b"\0").decode(errors="replace") if reason == ISOLATED else element.key, reason
+
+
+def bridges(
+    networks: Mapping[NetworkId, Network], endpoints: Iterable[Endpoint]
+) -> dict[str, tuple[bytes, ...]]:
+    """Return the endpoints' bridges that can be accelerated, each with one endpoint's addresses."""
+    examples = {each.network: each.ips for each in endpoints if each.network in networks}
+    return {names.bridge(id_): ips for id_, ips in examples.items() if not _network_reason(networks[id_])}
 
 
 class Plan:

@@ -7,12 +7,14 @@ from pathlib import Path
 import structlog
 import trio
 
-from meshd.acceleration import ipsec, leftovers, request
-from meshd.acceleration.datapath import Datapath
+from meshd.acceleration import firewalls, ipsec, leftovers, plan, request
+from meshd.acceleration.datapath import STRICT_CONNTRACK, Datapath
 from meshd.acceleration.maps import Maps
-from meshd.acceleration.rules import Sampling
+from meshd.acceleration.rules import Closing, Sampling
 from meshd.acceleration.status import INACTIVE, MARKER, AccelerationShape
+from meshd.alarms import Alarm
 from meshd.errors import KernelError, MeshdError
+from meshd.kernel.host import brnetfilter
 from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.acceleration")
@@ -27,10 +29,14 @@ class Session:
     ``objection`` returns a reason why the kernel must encapsulate packets, or "".
     """
 
-    def __init__(self, cluster: Cluster, rules: Sampling, objection: Callable[[], str]) -> None:
+    def __init__(
+        self, cluster: Cluster, rules: Sampling, closing: Closing, objection: Callable[[], str]
+    ) -> None:
         self._cluster = cluster
         self._rules = rules
+        self._closing = closing
         self._objection = objection
+        self._examined: tuple[object, Alarm | None] = (None, None)  # the inputs and result of the last check
         self._marker = Path(cluster.settings.host.run_dir, MARKER)
         self._datapath: Datapath | None = None
         self._failure: MeshdError | None = None  # why the programs are not loaded
@@ -46,12 +52,13 @@ class Session:
                     await self._accelerate()
                 except MeshdError as error:
                     self._failure = error
-                self.update_alarm()
+                self._update_alarm()
                 with trio.move_on_after(pause_s):
                     await self._retry.wait()
                 pause_s = min(2 * pause_s, RETRY_S[1])
         finally:
             self._cluster.alarms.clear(INACTIVE)
+            self._cluster.alarms.clear(firewalls.STATEFUL)
 
     def retry(self) -> None:
         """Load the programs at once if that has failed, or else check the host again."""
@@ -66,8 +73,9 @@ class Session:
         try:
             with ipsec.subscribe() as events:
                 with suppress(OSError):
-                    self._marker.touch()
+                    self._marker.write_text("")
                 self._rules.set_wanted(wanted=True)
+                self._closing.set_bridges(self._bridges())
                 await reconciler.settled()
                 if self._rules.error is not None:
                     raise self._rules.error
@@ -96,7 +104,7 @@ class Session:
             with suppress(KernelError):
                 await reconciler.remove_ruleset(self._rules)
         else:
-            await leftovers.remove(reconciler, self._rules, cluster.settings.vxlan.port, self._marker)
+            await leftovers.remove(reconciler, self._rules, cluster.settings.vxlan.port)
 
     async def review_tunnel(self) -> None:
         """Decide again whether the programs may encapsulate packets."""
@@ -108,12 +116,37 @@ class Session:
             return self._datapath.report.problem
         return self._failure.what if self._failure else "starting"
 
-    def update_alarm(self) -> None:
+    def _bridges(self) -> dict[str, tuple[bytes, ...]]:
+        endpoints = self._cluster.endpoints
+        return plan.bridges(
+            self._cluster.networks, (endpoints[id_] for id_ in endpoints.of(self._cluster.me))
+        )
+
+    async def review(self) -> None:
+        """Follow the host's networks and firewalls, and update the alarms. Raises KernelError."""
+        self._update_alarm()
+        if self._datapath is not None:
+            self._closing.set_bridges(bridges := self._bridges())
+            await self.review_tunnel()
+            found = await self._cluster.reconciler.in_kernel_thread(self._examine_firewalls, bridges)
+            self._cluster.alarms.update(firewalls.STATEFUL, None if self._problem() else found)
+
+    def _examine_firewalls(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
+        """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
+        others, (inputs, before) = self._cluster.kernel.openings.firewalls(), self._examined
+        now = (others.generation, bridges, brnetfilter.is_on(4), brnetfilter.is_on(6))
+        self._examined = (now, before if now == inputs else firewalls.examine(others, bridges))
+        return before and self._examined[1]
+
+    def _update_alarm(self) -> None:
         """Raise or clear the alarm that acceleration is not active."""
         problem, failure, alarm = self._problem(), self._failure, None
         summary = f"acceleration is not active: {problem}"
         if isinstance(failure, request.NotLoadedError) and failure.remedy:
             alarm = INACTIVE(summary, failure.hint, remedy=failure.remedy)
+        elif problem == STRICT_CONNTRACK:
+            remedy = "sysctl -w net.netfilter.nf_conntrack_tcp_loose=1 && meshctl reload"
+            alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and reload, or run", remedy=remedy)
         elif problem not in ("", "starting"):
             alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and run", remedy="meshctl reload")
         self._cluster.alarms.update(INACTIVE, alarm)

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.alarms import AlarmKind
 
-MARKER = "accelerated"  # a file in the run directory, which exists while devices may have the filters
+MARKER = "accelerated"  # a file in the run directory, which exists while filters or tables may be left
 INACTIVE = AlarmKind("acceleration-inactive", check="acceleration")
 
 

@@ -99,6 +99,7 @@ ON_HOST = (
         ("meshd_acceleration", "Keeps the samples of accelerated flows out of conntrack"),
         ("meshd_access", "Lets --host-access networks pass strict reverse-path rules"),
         ("meshd_clamp", "Fits packets to paths with a small MTU"),
+        ("meshd_closing", "Lets connections that were accelerated close behind a stateful firewall"),
         ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
         ("meshd_feeds", "Opens the feeds to containers"),
         ("meshd_handover", "Keeps the policy working for a rollback, while the daemon is stopped"),

@@ -154,9 +154,13 @@ class LiveTables(Tables):
             self._report(SubnetsChanged(network_id, network))
 
 
-def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int] | None:
+def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
     """Return the fields of a host's record that affect the kernel's desired state."""
-    return None if facts is None else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port)
+    return (
+        None
+        if facts is None
+        else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic)
+    )
 
 
 def _set(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]

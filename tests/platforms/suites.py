@@ -82,6 +82,7 @@ def full() -> list[Job]:
     kernel_tests = (*LONG_PYTEST, "tests/kernel")
     readme = (*LONG_PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
     tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/advice/test_lab_advice_tunnels.py")
+    accelerated = (*LONG_PYTEST, "-m", "guest", "tests/lab/acceleration")
     blocked = (*LONG_PYTEST, "--retries=0", "-k", "modules", "tests/lab/faults/test_lab_kernel_options.py")
     return [
         Job("marked labs", "6.1", labs),
@@ -92,6 +93,7 @@ def full() -> list[Job]:
         Job("kernel tests", debian13.NAME, kernel_tests),
         Job("unit tests", debian13.NAME, (*PYTEST, "tests/unit")),
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
+        Job("acceleration with br_netfilter", "6.1", (*WITH_BR_NETFILTER, *accelerated)),
         Job("blocked modules", "6.1", ("env", "MESHD_BLOCK_MODULES=1", *blocked)),
         Job("README example without IPv6", "6.1", readme, boot_args="ipv6.disable=1"),
         Job("encrypted network without IPv6", "6.1", tunnel, boot_args="ipv6.disable=1"),

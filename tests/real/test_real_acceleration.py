@@ -4,7 +4,7 @@ import re
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from booted import BootedLan, wait_for
+from booted import ROOT, BootedLan, wait_for
 from bootedmesh import (
     NEXT,
     UNIT_S,
@@ -44,6 +44,19 @@ for _ in range(90_000):
     connection.sendall(b".")
     print(connection.recv(1).decode(), end="", flush=True)
     time.sleep(0.01)
+"""
+IDLE_CLIENT = """
+import os, socket, sys, time
+for _ in range(100):
+    if not (connection := socket.socket()).connect_ex((sys.argv[1], 8000)):
+        break
+    time.sleep(0.3)
+print("open", flush=True)
+for _ in range(3000):
+    time.sleep(0 if os.path.exists("/run/close") else 0.1)
+connection.shutdown(socket.SHUT_WR)
+print(connection.recv(1) or "closed", flush=True)
+time.sleep(600)
 """
 SETTING = "\n[acceleration]\nenabled = true\n"
 
@@ -148,6 +161,46 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         answers = len(client.said)
         two.sh("sleep 1")
         assert len(client.said) == answers
+
+
+@pytest.mark.parametrize(("firewall", "program"), [("firewalld", "firewall-cmd"), ("ufw", "ufw")])
+def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(packages, firewall, program):
+    page = (ROOT / "docs/firewalls.md").read_text()
+    opening = re.findall(
+        rf"(?m)^    {program} (?:allow \d|--permanent --(?:add-port=7947|zone=trusted)|--reload).*", page
+    )
+    running = "for _ in $(seq 60); do firewall-cmd --state && break; sleep 1; done"
+    start = "ufw --force enable" if firewall == "ufw" else running
+    with ExitStack() as stack:
+        lan = BootedLan(2, [firewall, "netbase"])  # firewalld needs /etc/protocols
+        stack.callback(lan.remove)
+        for host in lan.hosts:
+            host.sh(" &&".join(["grep 1 /proc/sys/net/bridge/bridge-nf-call-iptables", start, *opening]))
+        form(lan, packages[VERSION])
+        one, two = lan.hosts
+        for host in lan.hosts:
+            host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
+            wait_active(host)
+        server = Container(
+            two, "server", "python3", "-c", f"{SERVER}connection.close(); import time; time.sleep(600)"
+        )
+        stack.callback(server.end)
+        client = Container(one, "client", "python3", "-c", IDLE_CLIENT, server.address)
+        stack.callback(client.end)
+        wait_for("a connection", lambda: "open" in client.said, UNIT_S)
+        one.sh("sleep 16")  # an alarm needs two checks
+        for host in lan.hosts:
+            assert ask(host, "status")["health"] == []
+            assert "dport=8000" not in host.sh("cat /proc/net/nf_conntrack")
+            host.sh("sed -i 's/^enabled = true/enabled = false/' /etc/meshd/meshd.toml && meshctl reload")
+        wait_for(
+            "acceleration ends", lambda: not any(acceleration(each)["active"] for each in lan.hosts), UNIT_S
+        )
+        one.sh("touch /run/close")
+        wait_for("both ends close", lambda: "closed" in client.said, UNIT_S)
+
+        one.sh("meshctl leave --yes")
+        wait_for("the table is gone", lambda: "meshd_closing" not in one.sh("nft list tables"), UNIT_S)
 
 
 @pytest.mark.remedy("acceleration-inactive")

@@ -40,7 +40,9 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
     figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
-    figures += "; acceleration is active" if (found.get("acceleration") or {}).get("active") else ""
+    acceleration = found.get("acceleration") or {}
+    figures += "; acceleration is active" if acceleration.get("active") else ""
+    figures += "; acceleration is starting" if acceleration.get("problem") == "starting" else ""
     troubles = _problem_lines(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]

@@ -154,5 +154,7 @@ static __always_inline enum packet_path judge(struct __sk_buff *skb, struct pack
 	/* Conntrack would call an error about an unknown flow invalid. Sampling hides the error from it. */
 	if (error || !now || now->sample_all || needs_sample(packet, final))
 		return SAMPLED;
+	if (now->sample_udp && packet->protocol == IPPROTO_UDP && packet->receiver.remote)
+		return SAMPLED;
 	return fits(skb, packet) ? REDIRECTED : UNSUPPORTED;
 }

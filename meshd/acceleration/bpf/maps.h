@@ -52,7 +52,8 @@ struct underlay {
 
 struct settings {
 	struct underlay underlay;
-	__u32 sample_all;	/* show every packet to the bridge's rules, as a trace needs */
+	__u16 sample_all;	/* show every packet to the bridge's rules, as a trace needs */
+	__u16 sample_udp;	/* the same for UDP to other hosts, where a single sample would overtake its flow */
 };
 
 struct {

@@ -220,11 +220,14 @@ static __always_inline int decapsulate(struct __sk_buff *skb, const struct packe
 	} else {
 		/* Only this sets skb->protocol on Linux 6.1. It inserts the bytes by which IPv6's header is longer. */
 		int inserted = sizeof(struct ipv6hdr) - sizeof(struct iphdr);
+		__u32 hash = skb->hash; /* the next call clears it, and RPS would then reorder the flow */
 
 		if (bpf_skb_change_proto(skb, bpf_htons(ETH_P_IPV6), 0))
 			return TC_ACT_UNSPEC;
 		if (bpf_skb_adjust_room(skb, -TUNNEL_BYTES - inserted, BPF_ADJ_ROOM_MAC, 0))
 			return TC_ACT_SHOT;
+		if (hash)
+			bpf_set_hash(skb, hash);
 	}
 	if (bpf_skb_store_bytes(skb, 0, &packet->eth, ETH_HLEN, 0)) /* the NIC's sum omits this header */
 		return TC_ACT_SHOT;

@@ -24,6 +24,7 @@ _LOG_EXTENSIONS = {"LOG", "NFLOG"}
 _USUALLY_TRUE = {"limit", "hashlimit", "addrtype"}  # iptables matches that an ordinary packet satisfies
 INTERFACES = ("meta iifname", "meta oifname")
 PROTOCOLS = ("meta l4proto", "ip protocol", "ip6 nexthdr")
+TCP_FLAGS = {"fin": 1, "syn": 2, "rst": 4, "psh": 8, "ack": 16, "urg": 32, "ecn": 64, "cwr": 128}
 
 
 class Verdict(NamedTuple):
@@ -125,12 +126,36 @@ def certainly_matches(condition: Mapping[str, Any], packet: Packet) -> bool:
 
 def decide(condition: Mapping[str, Any], packet: Packet) -> bool | None:
     """Return whether a packet satisfies a match, or None if that cannot be decided."""
+    if isinstance(flags := packet.get("tcp flags"), int):
+        match condition["left"]:
+            case {"&": [left, mask]} if _field(left) == "tcp flags":
+                return _decide_flags(condition, flags, _flag_bits(mask))
+            case left if _field(left) == "tcp flags":
+                return _decide_flags(condition, flags, 0xFF)
     value, wanted = packet.get(_field(condition["left"])), condition["right"]
     is_named_set = isinstance(wanted, str) and wanted.startswith("@")
     if value is None or is_named_set or condition["op"] not in ("==", "!=", "in"):
         return None
     equal = _equals(value, wanted)
     return None if equal is None else equal != (condition["op"] == "!=")
+
+
+def _decide_flags(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
+    if mask is None or (wanted := _flag_bits(condition["right"])) is None:
+        return None
+    equal, any_set = flags & mask == wanted, bool(flags & mask & wanted)
+    return {"==": equal, "!=": not equal, "in": any_set, "!": not any_set}.get(condition["op"])
+
+
+def _flag_bits(listed: object) -> int | None:
+    """Return the value of a combination of TCP flags, or None for any other expression, such as a set."""
+    match listed:
+        case {"|": [*members]} | [*members]:
+            bits = {*map(_flag_bits, members)}
+            return None if None in bits else sum(filter(None, bits))
+        case str():
+            return TCP_FLAGS.get(listed)
+    return listed if isinstance(listed, int) else None
 
 
 def _field(expression: object) -> str:

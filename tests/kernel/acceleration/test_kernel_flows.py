@@ -358,6 +358,11 @@ def test_an_interface_of_another_type_than_ethernet_is_an_obstacle(netns):
     assert "not Ethernet" in netns.call(underlay.obstacle, "lo")
 
 
+def test_an_interface_without_arp_is_an_obstacle(netns):
+    ip_batch(netns, "link add dev0 arp off type veth peer name peer0")
+    assert "dummy" in netns.call(underlay.obstacle, "dev0")
+
+
 def test_an_accelerated_flow_notices_that_its_next_hop_has_a_new_mac(overlay):
     """The first host is not told, and only accelerated packets use its neighbour entry."""
     first, second = overlay.hosts

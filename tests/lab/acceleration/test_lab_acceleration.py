@@ -89,7 +89,10 @@ def test_connections_are_accelerated_and_survive_turning_it_off_and_on(hosts, we
     connections += open_all(stack, web, db)
     assert all(is_fast(two, each) for each in connections)
 
-    accelerate(one)
+    one.configure(acceleration={"enabled": True})
+    one.json("reload")
+    assert re.search("; acceleration is (starting|active)", one.meshctl("status").stdout)
+    wait_active(one)
     for each in connections:
         talk(each)
     assert all(is_fast(one, each) for each in open_all(stack, web, db))
@@ -272,6 +275,7 @@ def test_trace_capture_and_top_see_accelerated_packets(hosts, overlay, web_and_d
     for what in ("web", overlay):
         capture = start("capture", what, "udp port 8000")
         assert any("listening on" in line for line in capture.stderr)
+        assert filters(one, "eth0"), "deleting the filter's qdisc would drop the NIC's queued packets"
         talk(flow)
         lines = [capture.stdout.readline() for _ in range(2 * TRIPS)]
         assert sum(f"> {db.v4}.8000" in line for line in lines) == TRIPS
@@ -293,11 +297,18 @@ def test_status_says_why_acceleration_is_not_active(hosts, web_and_db, stack):
     stack.callback(wires.set_sysctls, one.ns, {"netfilter/nf_conntrack_tcp_loose": "1"})
     one.json("reload")
     config, remedy = advice.printed(
-        one, r"not active: \S+tcp_loose is 0.*remove \[acceleration\] from (\S+) and run: (.*)"
+        one, r"not active: \S+tcp_loose is 0.*remove \[acceleration\] from (\S+) and reload, or run: (.*)"
     )
     assert not any(is_fast(one, each) for each in open_all(stack, web, db))
-    ok(one, "sed", "-i", r"/^\[acceleration\]/,/^enabled/d", config)
     advice.run(one, remedy)
+    advice.ends(one, "acceleration")
+    assert all(is_fast(one, each) for each in open_all(stack, web, db))
+
+    wires.set_sysctls(one.ns, {"netfilter/nf_conntrack_tcp_loose": "0"})
+    one.json("reload")
+    advice.printed(one, "tcp_loose is 0")
+    ok(one, "sed", "-i", r"/^\[acceleration\]/,/^enabled/d", config)
+    one.json("reload")
     advice.ends(one, "acceleration")
     assert not state(one)["enabled"]
 

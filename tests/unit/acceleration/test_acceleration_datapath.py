@@ -25,6 +25,9 @@ class Host:
     def set_underlay(self, wanted):
         self.underlay = wanted
 
+    def sample_udp(self, on):
+        pass
+
     def encapsulates(self):
         return bool(self.entries and self.underlay)
 
@@ -47,6 +50,7 @@ def rig(monkeypatch):
     monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
     monkeypatch.setattr(underlay, "obstacle", lambda _: "")
     monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=False, foreign=False))
+    monkeypatch.setattr(filters, "queues", lambda _: {})
     for name in ("attach", "detach"):
         monkeypatch.setattr(filters, name, lambda *_: None)
     path = datapath.Datapath(host, 4789)

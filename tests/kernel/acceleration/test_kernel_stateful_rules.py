@@ -1,0 +1,54 @@
+"""Which of the host's firewall rules are reported as breaking accelerated connections, and meshd's own rule."""
+
+import pytest
+
+from meshd.acceleration import firewalls, rules
+from meshd.kernel.firewall import foreign
+from meshd.kernel.host import brnetfilter
+from meshd.kernel.netlink.own_events import OwnEvents
+from tests.kernel.acceleration.overlay import sysctl
+from tests.kernel.onehost import ip
+
+pytestmark = pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")
+
+NOT_SYN = "-p tcp ! --syn -m conntrack --ctstate NEW -j DROP"
+
+
+def nft(body):
+    return f"nft 'table inet own {{ chain c {{ type filter hook forward priority 0; {body}; }}; }}'"
+
+
+@pytest.mark.parametrize(
+    ("command", "reported"),
+    [
+        (f"iptables -A FORWARD {NOT_SYN}", "ip filter FORWARD drops new connections"),
+        (f"iptables -t mangle -A PREROUTING {NOT_SYN}", "ip mangle PREROUTING drops new connections"),
+        (f"iptables -A FORWARD -i eth0 {NOT_SYN}", ""),
+        (f"ip6tables -A FORWARD {NOT_SYN}", ""),
+        ("iptables -t mangle -A PREROUTING -m conntrack --ctstate INVALID -j DROP", "cannot close"),
+        ("iptables -A FORWARD -m conntrack --ctstate INVALID -j DROP", ""),
+        (nft("ct state new tcp flags & (fin | syn | rst | ack) != syn drop"), "without a SYN"),
+        (nft("ct state new tcp flags != syn drop"), "without a SYN"),
+        (nft("ct state new tcp flags & syn == 0 drop"), "without a SYN"),
+        (nft("ct state new tcp flags syn drop"), ""),
+        (nft('ct state established accept; tcp dport 80 accept; iifname "mo*" drop'), "untracked replies"),
+        (nft("ct state established accept; ip saddr 10.0.0.0/8 accept; drop"), ""),
+        (nft('iifname "mo*" drop'), ""),  # it drops them without acceleration too
+    ],
+)
+def test_a_rule_is_reported_if_only_accelerated_connections_meet_it(netns, command, reported):
+    def examine(*, br_netfilter):
+        sysctl(netns, "bridge/bridge-nf-call-iptables", br_netfilter)
+        return netns.call(firewalls.examine, foreign.Firewalls(OwnEvents(), 1), {"mo1": [ip("10.7.0.2")]})
+
+    netns.run("sh", "-c", command)
+    alarm = examine(br_netfilter=1)
+    assert reported in alarm.summary if reported else alarm is None
+    assert examine(br_netfilter=0) is None
+
+
+def test_the_table_for_closes_loads_from_a_saved_ruleset(netns, make_netns):
+    netns.run("nft", "-f", "-", input=rules.Closing().text("meshd_closing"))
+    saved, rebooted = netns.run("nft", "list", "ruleset").stdout, make_netns()
+    rebooted.run("nft", "-f", "-", input=saved)
+    assert sorted(rebooted.run("nft", "list", "ruleset").stdout) == sorted(saved)  # a set has no order
