@@ -38,7 +38,7 @@ struct packet {
 	struct address source, destination;
 	struct location sender, receiver;
 	__u32 transport_bytes;	/* the length of the TCP, UDP or ICMP header and its payload */
-	__u8 transport_at;	/* the offset of that header in the skb */
+	__u8 transport_at;	/* the offset of that header; the small type bounds it for the verifier */
 	__u8 protocol;
 };
 
@@ -52,7 +52,6 @@ static __always_inline bool read_header(struct __sk_buff *skb, __u32 at, void *h
 {
 	const void *start = (void *)(long)skb->data + at;
 
-	barrier_var(start); /* or clang computes the pointer twice, and the verifier misses the check */
 	if (start + bytes > (void *)(long)skb->data_end)
 		return !bpf_skb_load_bytes(skb, at, header, bytes);
 	__builtin_memcpy(__builtin_assume_aligned(header, 2), __builtin_assume_aligned(start, 2), bytes);
