@@ -1,5 +1,5 @@
 # Installs meshd on the hosts of the inventory group "meshd", forms one cluster, and upgrades it one host at a time.
-# A second run changes nothing. See docs/fleet.md.
+# A second run changes nothing. See docs/operation/fleet.md.
 #
 #   ansible-playbook -i inventory.ini ansible.yml -e meshd_package=/path/to/meshd_VERSION_amd64.deb
 #

@@ -1,4 +1,4 @@
-# Prometheus scrapes every endpoint that has the label metrics.port, on all hosts. docs/feeds.md has the steps.
+# Prometheus scrapes every endpoint that has the label metrics.port, on all hosts. docs/guides/feeds.md has the steps.
 scrape_configs:
   - job_name: containers
     scrape_interval: 15s

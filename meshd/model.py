@@ -777,7 +777,7 @@ Body = Extensible | Opaque | None
 
 
 class KindSpec(NamedTuple):
-    """How the records of one kind are decoded, signed and treated at an expulsion (docs/keys.md)."""
+    """How records of one kind are decoded, signed and treated at an expulsion (docs/internals/keys.md)."""
 
     body: type[Extensible]
     # The type of a tombstone's body; None if this kind's tombstones have no body.

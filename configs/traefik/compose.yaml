@@ -1,4 +1,4 @@
-# Traefik as the HTTPS entrance of a meshd network. docs/feeds.md has the steps.
+# Traefik as the HTTPS entrance of a meshd network. docs/guides/feeds.md has the steps.
 #
 # Set `traefik = true` under [feeds] in this host's meshd.toml, put cert.pem and key.pem into tls/, and run:
 #

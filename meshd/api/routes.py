@@ -39,7 +39,7 @@ class ReadyShape(msgspec.Struct, frozen=True):
 
 
 class EventShape(msgspec.Struct, frozen=True):
-    """An event. ``time`` is in Unix seconds. Each ``kind`` has further fields, which docs/events.md lists."""
+    """An event. ``time`` is in Unix seconds. Each ``kind`` has more fields (docs/reference/events.md)."""
 
     time: float
     kind: str

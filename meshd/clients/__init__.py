@@ -1,4 +1,4 @@
-"""Clients: laptops and phones that join a network with plain WireGuard (docs/clients.md).
+"""Clients: laptops and phones that join a network with plain WireGuard (docs/guides/clients.md).
 
 A client's record stays on the host that serves it, and other hosts see only an ordinary endpoint. So no host
 can make another serve a client, and a host's clients leave the cluster with it.

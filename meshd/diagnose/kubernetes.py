@@ -28,7 +28,7 @@ def checks(cluster: Cluster) -> Iterator[Finding]:
     for name in unfit:
         detail = (
             f"pods run on network {name}, which was created without --kubernetes: Services and NodePorts can "
-            "fail; move them to a pod network (docs/kubernetes.md)"
+            "fail; move them to a pod network (docs/runtimes/kubernetes.md)"
         )
         yield Finding("Kubernetes network", WARN, detail)
     for id_ in pod_networks:

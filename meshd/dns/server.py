@@ -199,7 +199,7 @@ class Resolver:
                 self._alarm(error.problem, error.hint, error.remedy)
             before, reported = reported, self.refused()
             for reason in (each for each in REFUSALS if reported[each] > before[each]):
-                log.warning("DNS queries were refused; see docs/dns.md", reason=reason, seldom=True)
+                log.warning("DNS queries were refused; see docs/internals/dns.md", reason=reason, seldom=True)
             with trio.move_on_at(check_at):
                 await self._check_now.wait()
 

@@ -1,4 +1,4 @@
-"""The constant rules of the nftables tables ``meshd_podpolicy``. docs/dataplane.md explains the design.
+"""The constant rules of the nftables tables ``meshd_podpolicy`` (docs/internals/dataplane.md).
 
 The inet table judges packets after kube-proxy's DNAT and before any SNAT, so it sees both pods' real
 addresses. br_netfilter passes bridged packets through the same hooks. Conntrack only says which end opened

@@ -1,4 +1,4 @@
-"""Decides which hosts are members and which records are valid (docs/keys.md).
+"""Decides which hosts are members and which records are valid (docs/internals/keys.md).
 
 Until the operator signs a roll, all hosts and records are accepted. Afterwards, a host must be on the roll or
 admitted by a member, and a signed record must be on the roll or signed by a member. The result depends only

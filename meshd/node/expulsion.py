@@ -1,4 +1,4 @@
-"""The records of an expulsion, and the operator keys that verify them (docs/keys.md)."""
+"""The records of an expulsion, and the operator keys that verify them (docs/internals/keys.md)."""
 
 from collections.abc import Collection, Iterator, Sequence
 

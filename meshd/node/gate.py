@@ -1,4 +1,4 @@
-"""Decides who gets the ring key (``Gate.refusal``), and whom this host admits (docs/keys.md)."""
+"""Decides who gets the ring key (``Gate.refusal``), and whom this host admits (docs/internals/keys.md)."""
 
 import hashlib
 from typing import NamedTuple

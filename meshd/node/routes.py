@@ -8,7 +8,7 @@ Every path is just an address for gossip. A relayed peer's address is inside the
 * Silence alone changes nothing, because the peer's kernel forwards without its daemon.
 
 Paths are stored in host-local records, so they survive a restart. While all datagrams come from the addresses
-in their senders' records, nothing is sent. docs/nat-internals.md has the whole design.
+in their senders' records, nothing is sent. docs/internals/nat.md has the whole design.
 """
 
 import math

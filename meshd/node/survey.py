@@ -6,7 +6,7 @@ every version of meshd.
 
 Irreversible steps, such as taking over a forgotten host's addresses, wait for a comparison with all hosts.
 That reveals every grant that the forgotten host made, and every expulsion that this host has missed
-(docs/addresses.md, docs/keys.md).
+(docs/internals/addresses.md, docs/internals/keys.md).
 """
 
 from collections.abc import Callable, Iterable

@@ -2,7 +2,7 @@
 
 The numbers are chosen in claims.py, marks.py and names.py, so that an idle daemon need not load these lists.
 Tests fail if two claims overlap, or if a lab's kernel shows a resource that is missing here.
-`make reference` turns the lists into docs/resources.md.
+`make reference` turns the lists into docs/reference/resources.md.
 """
 
 import enum

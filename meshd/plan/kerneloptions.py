@@ -1,6 +1,6 @@
 """The kernel options that meshd needs, and those that single features need. No I/O.
 
-docs/kernel.md is generated from this list. Options that a listed one depends on are left out.
+docs/reference/kernel.md is generated from this list. Options that a listed one depends on are left out.
 """
 
 import errno

@@ -2,7 +2,7 @@
 
 A feature declares constant rules, and expresses everything that changes as set elements. The reconciler
 writes the elements by netlink, so a change costs the same whatever the size of the tables
-(kernel/firewall/rulesets.py). docs/dataplane.md describes the life cycle of the tables.
+(kernel/firewall/rulesets.py). docs/internals/dataplane.md describes the life cycle of the tables.
 
 A chain must not be bound to a device, as chains of the netdev family are. Linux 6.1 refuses such a chain
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.

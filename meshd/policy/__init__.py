@@ -1,1 +1,1 @@
-"""Network policy: which endpoints are isolated, and which traffic the rules allow (docs/policy.md)."""
+"""Network policy: which endpoints are isolated, and which traffic the rules allow (docs/guides/policy.md)."""

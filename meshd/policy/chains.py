@@ -1,4 +1,4 @@
-"""The constant rules of the nftables tables ``meshd_policy``. docs/dataplane.md explains the design.
+"""The constant rules of the nftables tables ``meshd_policy`` (docs/internals/dataplane.md).
 
 Packets are judged at the isolated endpoint's own bridge port. tracking.py finds out who opened a packet's
 connection, and the chains here ask whether the policy allows that connection now. words.py defines the terms.

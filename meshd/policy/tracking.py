@@ -1,4 +1,4 @@
-"""The nftables rules that find out who opened each packet's connection. docs/dataplane.md has the design.
+"""The nftables rules that find out who opened each packet's connection (docs/internals/dataplane.md).
 
 They run on every endpoint's bridge port, isolated or not, because an isolation must know the connections that
 are older than itself. They end in the chains ``request`` and ``reply`` of chains.py, which judge the packet.

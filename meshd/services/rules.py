@@ -1,7 +1,8 @@
 """The nftables rules of services. They never change: services and backends are set elements. No I/O.
 
-docs/dataplane.md follows a packet through them. There are two rulesets, so that a host pays only for the
-hooks that it needs. A rule with ``IPV`` or the suffix ``V`` is expanded once for IPv4 and once for IPv6.
+docs/internals/dataplane.md follows a packet through them. There are two rulesets, so that a host pays only
+for the hooks that it needs. A rule with ``IPV`` or the suffix ``V`` is expanded once for IPv4 and once for
+IPv6.
 
 ``services``, bridge table. Conntrack must see both directions of a NATed connection, but the bridge would
 deliver replies without involving the host. So the chain ``detour`` makes the host route all IP packets

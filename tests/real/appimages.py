@@ -1,7 +1,7 @@
-"""Docker images of the programs that docs/compose.md runs, and of a small shop that uses them. No registry is asked.
+"""Docker images of the programs that docs/start/compose.md runs, and of a small shop that uses them. No registry is asked.
 
 nginx, PostgreSQL and Valkey are Debian 13's. An image holds only busybox, its programs and their libraries, so that an engine imports
-it quickly. Each has the name of the official image, and starts like it as far as docs/compose.md relies on that.
+it quickly. Each has the name of the official image, and starts like it as far as docs/start/compose.md relies on that.
 """
 
 import io

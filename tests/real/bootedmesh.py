@@ -77,8 +77,10 @@ def form(lan: BootedLan, package: Path) -> None:
 
 
 def start_wireguard_go(host: BootedHost) -> None:
-    """Run the command of docs/routing.md, and wait for the device."""
-    (command,) = re.findall(r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/routing.md").read_text())
+    """Run the command of docs/guides/routing.md, and wait for the device."""
+    (command,) = re.findall(
+        r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/guides/routing.md").read_text()
+    )
     host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
     digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
     host.sh(command.replace("01234567", digits))

@@ -1,4 +1,4 @@
-"""The shop of docs/compose.md on three hosts booted by systemd, and what it means for that shop to work."""
+"""The shop of docs/start/compose.md on three hosts booted by systemd, and what it means for that shop to work."""
 
 import json
 import re
@@ -17,8 +17,8 @@ from customers import HTTP, HTTPS, Customers, Entrance
 
 from meshctl.lab import wires
 
-GUIDE = manual.sections((ROOT / "docs/compose.md").read_text())
-ADDITIONS = manual.sections((ROOT / "docs/compose-additions.md").read_text())
+GUIDE = manual.sections((ROOT / "docs/start/compose.md").read_text())
+ADDITIONS = manual.sections((ROOT / "docs/start/compose-additions.md").read_text())
 FOLDER = "/opt/shop"
 PACKAGES = ("docker.io", "docker-compose", "openssl", "openssh-server", "rsync")
 ENV = "DB_PASSWORD=secret\nVERSION=1"  # some editors write no final newline

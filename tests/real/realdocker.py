@@ -197,7 +197,7 @@ class Engine:
         return done.stderr.strip()
 
     def join(self, network: str, *flags: str) -> None:
-        """Make the Docker network that is a network of the cluster, as docs/docker.md says."""
+        """Make the Docker network that is a network of the cluster, as docs/runtimes/docker.md says."""
         self.host.json("docker", "create", network, "--host", f"unix://{self.socket}", *flags)
 
     def run(self, name: str, network: str, *flags: str, command: tuple[str, ...] = ()) -> None:

@@ -78,7 +78,7 @@ def check(argv: list[str], stdin: str = "", host: Host | None = None) -> str:
 
 @contextmanager
 def running(lab: Lab, image: Image, folder: Path) -> Iterator["Kubernetes"]:
-    """Set up the pod network as docs/kubernetes.md says, and run a cluster on it."""
+    """Set up the pod network as docs/runtimes/kubernetes.md says, and run a cluster on it."""
 
     def plugins_check(node):
         (found,) = [each for each in node.get("doctor") if each["check"] == "Kubernetes plugins"]
@@ -170,7 +170,7 @@ class Kubernetes:
         return f"/proc/{processes.read_text().split()[0]}/ns/net"
 
     def enforce_policies(self) -> None:
-        """Apply the manifest and set up every node, as docs/kubernetes.md says."""
+        """Apply the manifest and set up every node, as docs/runtimes/kubernetes.md says."""
         self.kubectl("apply", "-f", "-", stdin=self.control.meshctl("kubernetes", "manifest").stdout)
         path = "/api/v1/namespaces/kube-system/secrets/meshd"
         wait_for("the Secret has its token", START_S, lambda: "data" in self.call("GET", path))

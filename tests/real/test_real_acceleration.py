@@ -165,7 +165,7 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
 
 @pytest.mark.parametrize(("firewall", "program"), [("firewalld", "firewall-cmd"), ("ufw", "ufw")])
 def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(packages, firewall, program):
-    page = (ROOT / "docs/firewalls.md").read_text()
+    page = (ROOT / "docs/operation/firewalls.md").read_text()
     opening = re.findall(
         rf"(?m)^    {program} (?:allow \d|--permanent --(?:add-port=7947|zone=trusted)|--reload).*", page
     )

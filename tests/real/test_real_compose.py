@@ -1,4 +1,4 @@
-"""Docker Compose on two hosts, with the file and the network of docs/docker.md."""
+"""Docker Compose on two hosts, with the file and the network of docs/runtimes/docker.md."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from meshctl.lab.host import wait_for
 pytestmark = pytest.mark.long
 
 SOON_S = 25.0
-DOCS = Path(__file__).parents[2] / "docs" / "docker.md"
+DOCS = Path(__file__).parents[2] / "docs/runtimes/docker.md"
 
 
 def documented() -> tuple[list[str], str]:

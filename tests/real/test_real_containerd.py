@@ -74,7 +74,7 @@ def test_ctr_run_reaches_another_host_and_leaves_nothing(
 
 
 RESOLV_CONF = "type=bind,src=/etc/resolv.conf,dst=/etc/resolv.conf,options=rbind:ro"
-"""As docs/cni.md has it: ctr gives a container none of its own."""
+"""As docs/runtimes/cni.md has it: ctr gives a container none of its own."""
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""docs/sites.md up to its Compose application behind HTTPS, typed as printed on four hosts that systemd has booted.
+"""docs/guides/sites.md up to its Compose application behind HTTPS, typed as printed on four hosts that systemd has booted.
 
 Unlike lab hosts, these run the package's unit, start with forwarding off, and have Docker's firewall rules.
 """
@@ -20,7 +20,7 @@ from tests.support import dockers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-PAGE = manual.sections((ROOT / "docs/sites.md").read_text())
+PAGE = manual.sections((ROOT / "docs/guides/sites.md").read_text())
 HTTPS = PAGE["Put a Compose application behind HTTPS"]
 IMAGES = {"nginx": ("host2", "host4"), "traefik:v3.7": ("host1",)}
 START_ALL = "docker start $(docker ps --all --quiet)"

@@ -167,7 +167,7 @@ def test_routes_outlast_the_daemon_and_follow_changes_once_it_is_back(site):
 
 
 def test_the_documented_rules_let_an_isolated_traefik_work(site):
-    page = (CONFIGS.parent / "docs/feeds.md").read_text()
+    page = (CONFIGS.parent / "docs/guides/feeds.md").read_text()
     host, label = site.here.host, "meshd.service=web 80:8000 https=shop.example.com"
     site.serve(site.there, "web1", label)
     site.answers("shop.example.com", "web1")

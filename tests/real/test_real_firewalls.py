@@ -91,7 +91,7 @@ def attach(lab: Lab, host: Host, name: str, *flags: str) -> Attached:
 
 def documented(program: str, *, outgoing: bool = False) -> str:
     """Return the manual's commands that open meshd's ports, for incoming or for outgoing packets."""
-    lines = (ROOT / "docs/firewalls.md").read_text().splitlines()
+    lines = (ROOT / "docs/operation/firewalls.md").read_text().splitlines()
     opening = (line for line in lines if line.startswith(f"    {program} ") and "7947" in line)
     return "\n".join(line for line in opening if (" out " in line) == outgoing)
 

@@ -1,4 +1,4 @@
-"""Real Kubernetes, set up as docs/kubernetes.md says: two nodes and a control plane without pods."""
+"""Real Kubernetes, set up as docs/runtimes/kubernetes.md says: two nodes and a control plane without pods."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""docs/compose.md and docs/compose-additions.md, typed as printed on three hosts booted by systemd, under a steady client.
+"""docs/start/compose.md and docs/start/compose-additions.md, typed as printed on three hosts booted by systemd, under a steady client.
 No confirmed order may be lost, and requests may fail only where the guide announces downtime."""
 
 import re

@@ -1,4 +1,4 @@
-"""Nomad on two hosts, with the job file of docs/nomad.md. The first host is server and client, the second a client."""
+"""Nomad on two hosts, with the job file of docs/runtimes/nomad.md. The first host is server and client, the second a client."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from meshctl.lab.host import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 600)]
 
-MANUAL = Path(__file__).parents[2] / "docs" / "nomad.md"
+MANUAL = Path(__file__).parents[2] / "docs/runtimes/nomad.md"
 SETTLE_S = 90
 
 BRIDGE_PLUGIN = "#!/bin/sh\necho CNI bridge plugin v1.6.0\n"

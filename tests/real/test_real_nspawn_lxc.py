@@ -1,4 +1,4 @@
-"""The recipes of docs/nspawn.md: a container on one host pings a name of the other host."""
+"""The recipes of docs/runtimes/nspawn.md: a container on one host pings a name of the other host."""
 
 import re
 import shutil
@@ -9,7 +9,7 @@ from runtimehost import RESOLVER, runtime_host
 
 pytestmark = pytest.mark.long
 
-MANUAL = Path(__file__).parents[2] / "docs" / "nspawn.md"
+MANUAL = Path(__file__).parents[2] / "docs/runtimes/nspawn.md"
 ROOTFS = "/var/lib/containers/web"
 PING = "/bin/ping -c 1 -w 20 peer"
 

@@ -1,4 +1,4 @@
-"""podman 5 with netavark, used as docs/podman.md says."""
+"""podman 5 with netavark, used as docs/runtimes/podman.md says."""
 
 import re
 from contextlib import ExitStack

@@ -38,8 +38,8 @@ def relay(tmp_path):
 
 
 def start(site, system, program, *before):
-    """Open the ports as docs/firewalls.md says, join the hosts, and return a container in each home."""
-    lines = (ROOT / "docs/firewalls.md").read_text().splitlines()
+    """Open the ports as docs/operation/firewalls.md says, join the hosts, and return a container in each home."""
+    lines = (ROOT / "docs/operation/firewalls.md").read_text().splitlines()
     opening = [
         each
         for each in lines

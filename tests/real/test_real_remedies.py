@@ -67,7 +67,7 @@ def test_the_manuals_wireguard_go_carries_an_encrypted_network(lan: BootedLan) -
     if wireguard.in_kernel():
         pytest.skip("needs a kernel without WireGuard")
     first, second = lan.hosts
-    advice = "start wireguard-go: see docs/routing.md#wireguard-go"
+    advice = "start wireguard-go: see docs/guides/routing.md#wireguard-go"
     assert advice in first.run("meshctl", "network", "create", "safe", "--encrypted", check=False).stderr
     for host in lan.hosts:
         start_wireguard_go(host)

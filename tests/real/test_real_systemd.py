@@ -77,7 +77,7 @@ def test_the_package_brings_whole_man_pages_and_every_file_that_its_manual_links
         for page in place.rglob("*.md")
         for link in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text())
     ]
-    assert {place / "ARCHITECTURE.md", place / "docs/../configs/ansible.yml"} <= {*links}
+    assert {place / "ARCHITECTURE.md", place / "docs/operation/../../configs/ansible.yml"} <= {*links}
     assert [link for link in links if not link.exists()] == []
     named = lan.hosts[0].sh("zgrep -h -A1 'SH NAME' /usr/share/man/man1/meshctl*")
     assert "Attach a network namespace to NETWORK (default: bridge)" in named  # not cut

@@ -1,4 +1,4 @@
-"""The runtimes' own units beside meshd's on hosts booted by systemd: the lines of docs/docker.md, restarts and reboots."""
+"""The runtimes' own units beside meshd's on hosts booted by systemd: the lines of docs/runtimes/docker.md, restarts and reboots."""
 
 import json
 import re
@@ -28,7 +28,7 @@ from tests.support import dockers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-IMAGE = "nginx"  # as docs/docker.md calls it: no registry is asked
+IMAGE = "nginx"  # as docs/runtimes/docker.md calls it: no registry is asked
 DAEMON = {"storage-driver": "vfs"}  # the hosts' root file systems are overlays already
 DOCKER_S = 60.0
 SITE = "192.0.2.254"
@@ -62,8 +62,8 @@ def lan(packages: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 def documented() -> list[str]:
-    """Return the first lines that docs/docker.md has people type."""
-    block = re.search(r"(?m)(^    .*\n)+", (ROOT / "docs" / "docker.md").read_text())
+    """Return the first lines that docs/runtimes/docker.md has people type."""
+    block = re.search(r"(?m)(^    .*\n)+", (ROOT / "docs/runtimes/docker.md").read_text())
     assert block is not None
     lines = [re.sub(r" {2,}#.*", "", line.strip()) for line in block[0].splitlines()]
     assert [line.split()[0] for line in lines] == ["meshctl", "docker"]

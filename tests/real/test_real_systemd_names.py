@@ -1,5 +1,5 @@
 """The host itself finds containers by name: by systemd-resolved on a booted host, and by the line for dnsmasq that
-docs/names.md has."""
+docs/guides/names.md has."""
 
 import re
 from collections.abc import Iterator
@@ -114,7 +114,7 @@ def test_udev_changes_nothing_on_the_devices_of_meshd(lan: BootedLan) -> None:
 def test_dnsmasq_asks_meshd_by_the_documented_line(lan: BootedLan) -> None:
     first, _ = lan.hosts
     assert "is not running on this host; nothing was changed" in first.run("meshctl", "dns", "host").stderr
-    line = re.search(r"`(server=/mesh\.internal/\S+)`", (ROOT / "docs/names.md").read_text())
+    line = re.search(r"`(server=/mesh\.internal/\S+)`", (ROOT / "docs/guides/names.md").read_text())
     assert line is not None
     first.write("/etc/dnsmasq.conf", f"{line[1]}\nserver={SITE}\n")
     first.sh("dnsmasq --no-resolv --bind-interfaces --listen-address=127.0.0.1")

@@ -1,4 +1,4 @@
-"""meshd installed by pip on a host booted by systemd, by docs/install.md's lines and by what `make install` runs: up, down
+"""meshd installed by pip on a host booted by systemd, by docs/start/install.md's lines and by what `make install` runs: up, down
 and gone. The main commands must work from a wheel as they do from the Debian package."""
 
 import json
@@ -55,8 +55,8 @@ def host(wheels: Path, request: pytest.FixtureRequest) -> Iterator[BootedHost]:
 
 
 def documented() -> list[str]:
-    """Return docs/install.md's lines."""
-    text = (ROOT / "docs" / "install.md").read_text()
+    """Return docs/start/install.md's lines."""
+    text = (ROOT / "docs/start/install.md").read_text()
     block = re.search(r"(?m)(^    .*\n)+", text[text.index(SECTION) :])
     assert block is not None
     return [re.sub(r" {2,}#.*", "", line.strip()) for line in block[0].splitlines()]

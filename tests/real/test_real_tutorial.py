@@ -1,4 +1,4 @@
-"""docs/tutorial.md, typed as printed into a lab with real Docker engines and Compose. Each command must print what the
+"""docs/start/tutorial.md, typed as printed into a lab with real Docker engines and Compose. Each command must print what the
 page shows, apart from addresses, ids and times."""
 
 import re
@@ -13,7 +13,7 @@ from tests.support import dockers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-TEXT = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/start/tutorial.md").read_text()
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
 
 

@@ -1,6 +1,6 @@
 """Generate the reference pages of the manual from the code.
 
-python -m tests.reference            # fails if a page in docs/ is stale
+python -m tests.reference            # fails if a page in docs/reference is stale
 python -m tests.reference --write    # rewrites them
 """
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.reference import api, commands, events, kerneloptions, metrics, resources, settings
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 PAGES = {
     "api.md": api.page,
     "openapi.json": api.description,
@@ -28,5 +28,5 @@ if __name__ == "__main__":
         for path in stale:
             path.write_text(pages[path])
     elif stale:
-        names = ", ".join(f"docs/{path.name}" for path in stale)
+        names = ", ".join(f"docs/reference/{path.name}" for path in stale)
         sys.exit(f"error: out of date with the code: {names}\nhint: make reference")

@@ -1,4 +1,4 @@
-"""docs/api.md and docs/openapi.json: the HTTP API, from its route table."""
+"""docs/reference/api.md and docs/reference/openapi.json: the HTTP API, from its route table."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""docs/commands.md: every meshctl command, from its help text."""
+"""docs/reference/commands.md: every meshctl command, from its help text."""
 
 import inspect
 import re

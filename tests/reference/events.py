@@ -1,4 +1,4 @@
-"""docs/events.md: every kind of event. Generation fails unless the descriptions below cover exactly the kinds that
+"""docs/reference/events.md: every kind of event. Generation fails unless the descriptions below cover exactly the kinds that
 the daemon's source publishes, with at least the fields that it names."""
 
 from tests.offered import daemon

@@ -1,4 +1,4 @@
-"""docs/kernel.md: the kernel options that meshd needs."""
+"""docs/reference/kernel.md: the kernel options that meshd needs."""
 
 from meshd.plan.kerneloptions import OPTIONAL, REQUIRED
 from tests.reference.markdown import code, document, table

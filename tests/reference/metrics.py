@@ -1,4 +1,4 @@
-"""docs/metrics.md: every metric, from the daemon's collector."""
+"""docs/reference/metrics.md: every metric, from the daemon's collector."""
 
 from unittest.mock import MagicMock
 
@@ -11,8 +11,8 @@ SUFFIXES = {"counter": "_total", "info": "_info"}
 
 INTRODUCTION = """
 `meshctl metrics` prints this host's metrics in Prometheus' text format. To let Prometheus scrape them over TCP, set
-`listen` in [`[metrics]`](settings.md#metrics). The project ships [alerting rules](../configs/prometheus-alerts.yml) and
-a [Grafana dashboard](../configs/grafana.json).
+`listen` in [`[metrics]`](settings.md#metrics). The project ships [alerting rules](../../configs/prometheus-alerts.yml) and
+a [Grafana dashboard](../../configs/grafana.json).
 """
 
 

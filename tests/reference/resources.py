@@ -1,4 +1,4 @@
-"""docs/resources.md: the kernel resources of meshd and of other programs."""
+"""docs/reference/resources.md: the kernel resources of meshd and of other programs."""
 
 from meshd.plan import marks
 from meshd.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Space
@@ -7,7 +7,7 @@ from tests.reference.markdown import code, document, table
 INTRODUCTION = """
 These are the numbers and names that meshd uses in a host's kernel. Keep your own rules and other programs away from them.
 Most exist only while their feature is in use. The tables also show the defaults of well-known programs, and
-[Sharing a host](neighbours.md) says which of those are tested with meshd.
+[Sharing a host](../operation/neighbours.md) says which of those are tested with meshd.
 """
 
 NOTES = {
@@ -17,7 +17,7 @@ conntrack mark on the host. Inside its own bridges, where no IP firewall or rout
 mark.
 """,
     Space.NFT_TABLE: """
-With another VXLAN port, the names begin with `meshd-PORT`. meshd also adds [accept rules](firewalls.md) to other firewalls' tables.
+With another VXLAN port, the names begin with `meshd-PORT`. meshd also adds [accept rules](../operation/firewalls.md) to other firewalls' tables.
 """,
     Space.PROTOCOL: "meshd's routing rules, and its routes for paths with a small MTU, have the protocol `kernel`.",
     Space.PACKET_PRIORITY: """

@@ -1,4 +1,4 @@
-"""docs/settings.md: every key of meshd.toml. Types and defaults come from the daemon, descriptions from the
+"""docs/reference/settings.md: every key of meshd.toml. Types and defaults come from the daemon, descriptions from the
 comments in configs/meshd.toml."""
 
 import json

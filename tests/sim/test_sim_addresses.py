@@ -1,7 +1,7 @@
 """A host that reaches an owner of free addresses gets one, and no address is assigned twice.
 
 The histories have partitions, hosts that are off, new hosts, restored disks and hosts of the released version.
-They stay within the limits that docs/addresses.md states; the steps say how."""
+They stay within the limits that docs/internals/addresses.md states; the steps say how."""
 
 import pytest
 from addressing import NET, SPACE, Addressing

@@ -1,4 +1,4 @@
-"""A simulated cluster in which machines are stolen, and the guarantees of docs/security-model.md as assertions.
+"""A simulated cluster in which machines are stolen, and the guarantees of docs/internals/security-model.md as assertions.
 
 Each step is an operator's command, a fault, or something that a thief does with any file that its machine
 ever had. A thief behaves until the operator expels it, since nothing is promised for the time before."""

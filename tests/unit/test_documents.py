@@ -14,7 +14,7 @@ from tests.offered.commands import understood
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
-MANUAL = [README, ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/*.md"))]
+MANUAL = [README, ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/**/*.md"))]
 PLACEHOLDERS = {
     "ADDRESS": "10.1.0.7",
     "CIDR": "10.1.0.0/24",
@@ -73,7 +73,7 @@ def test_the_readme_links_every_page() -> None:
 
 
 def test_every_driver_option_is_explained() -> None:
-    text = (ROOT / "docs/networks.md").read_text() + (ROOT / "docs/lan.md").read_text()
+    text = (ROOT / "docs/guides/networks.md").read_text() + (ROOT / "docs/guides/lan.md").read_text()
     assert [key for key in OPTIONS if f"{key}=" not in text] == []
 
 

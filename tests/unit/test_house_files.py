@@ -264,7 +264,7 @@ def test_the_makefile_helps() -> None:
     }
 
 
-DOCUMENTS = sorted(str(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")))
+DOCUMENTS = sorted(str(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
@@ -276,7 +276,11 @@ def test_every_file_that_a_document_links_to_exists(document: str) -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [one for one in DOCUMENTS if one not in ("ARCHITECTURE.md", "CHANGELOG.md", "docs/commands.md")],
+    [
+        one
+        for one in DOCUMENTS
+        if one not in ("ARCHITECTURE.md", "CHANGELOG.md", "docs/reference/commands.md")
+    ],
 )
 def test_every_command_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()
@@ -286,7 +290,12 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     assert targets <= set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
 
 
-ENGINEERS = ("ARCHITECTURE.md", "docs/addresses.md", "docs/dataplane.md", "docs/keys.md")
+ENGINEERS = (
+    "ARCHITECTURE.md",
+    "docs/internals/addresses.md",
+    "docs/internals/dataplane.md",
+    "docs/internals/keys.md",
+)
 NAMED = re.compile(r"`([\w/.-]+\.py)`(?: \(`(\w+)`)?")
 """A file, and perhaps what of it is meant."""
 

@@ -39,7 +39,7 @@ def apply(invocation: Invocation, file: str, dry_run: bool, prune: bool) -> None
     """Make the cluster's networks, services, clients, DNS records and policy match a file.
 
     The command prints the differences. If the file has an error or one of its tests fails, nothing is
-    changed. docs/apply.md describes the format, and `meshctl export` writes it.
+    changed. docs/guides/apply.md describes the format, and `meshctl export` writes it.
     """
     name = "standard input" if file == "-" else escaped(file.encode(errors="replace").decode())
     content = base64.b64encode(_read(file, name)).decode()

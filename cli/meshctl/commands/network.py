@@ -33,7 +33,7 @@ VNI = click.IntRange(1, 2**24 - 1)
 MODES = "Mode for macvlan (bridge, private, vepa, passthru) or ipvlan (l2, l3, l3s)."
 OPTIONS = (
     "Set a driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, "
-    "routed or vip (see docs/networks.md)."
+    "routed or vip (see docs/guides/networks.md)."
 )
 ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
@@ -76,7 +76,9 @@ def network() -> None:
 )
 @click.option("--broadcast", is_flag=True, help="Forward broadcast and multicast traffic between hosts.")
 @click.option("--encrypted", is_flag=True, help="Encrypt traffic between hosts with WireGuard.")
-@click.option("--kubernetes", is_flag=True, help="Create a Kubernetes pod network (see docs/kubernetes.md).")
+@click.option(
+    "--kubernetes", is_flag=True, help="Create a Kubernetes pod network (see docs/runtimes/kubernetes.md)."
+)
 @click.option(
     "--mtu",
     type=MTU,

@@ -18,7 +18,7 @@ mount --bind /run/tun /dev/net/tun
 exec setpriv --reuid="$user" --regid="$user" --clear-groups --no-new-privs \\
   --inh-caps=$caps --ambient-caps=$caps --bounding-set=$caps wireguard-go -f "$name"
 """
-"""A shell script that does what systemd-run does in docs/routing.md.
+"""A shell script that does what systemd-run does in docs/guides/routing.md.
 
 Its arguments are the device's name and the uid of the daemon's user.
 """

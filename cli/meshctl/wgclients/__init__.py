@@ -1,1 +1,1 @@
-"""WireGuard clients (docs/clients.md): their configuration file, and the root helper that serves them."""
+"""WireGuard clients (docs/guides/clients.md): their configuration file and their root helper."""

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only
 /*
- * The tc programs that accelerate overlay packets. docs/acceleration-internals.md has the design.
+ * The tc programs that accelerate overlay packets. docs/internals/acceleration.md has the design.
  * After a change in this folder, run `make bpf` to rebuild programs.o.
  *
  * The programs run at ingress, and filter nothing. A packet that they do not fully understand is left

@@ -1,7 +1,7 @@
 """Opens pyroute2's IPRoute, for netlink work that an operator asks for, such as a diagnosis.
 
-Importing pyroute2 costs time and memory that the process never gets back (docs/performance.md). Start-up,
-periodic jobs and attach must therefore not call this module.
+Importing pyroute2 costs time and memory that the process never gets back (docs/reference/performance.md).
+Start-up, periodic jobs and attach must therefore not call this module.
 """
 
 from collections.abc import Iterator

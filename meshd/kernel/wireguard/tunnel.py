@@ -193,7 +193,7 @@ def _is_ours(seen: linkdump.LinkInfo) -> bool:
 
 GET_WIREGUARD = (
     "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: "
-    "see docs/routing.md#wireguard-go"
+    "see docs/guides/routing.md#wireguard-go"
 )
 HINTS = {
     errno.EOPNOTSUPP: GET_WIREGUARD,

@@ -1,4 +1,4 @@
-"""Parses and validates the file that `meshctl apply` takes (docs/apply.md). No I/O."""
+"""Parses and validates the file that `meshctl apply` takes (docs/guides/apply.md). No I/O."""
 
 import base64
 from collections.abc import Iterator

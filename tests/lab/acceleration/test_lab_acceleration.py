@@ -227,7 +227,7 @@ def test_an_ipsec_policy_applies_to_open_connections(hosts, web_and_db, stack):
 
 @pytest.mark.long
 def test_a_forward_rule_stops_handshakes_but_not_open_flows(hosts, web_and_db, stack):
-    """This is what docs/acceleration.md says about the host's firewall."""
+    """This is what docs/guides/acceleration.md says about the host's firewall."""
     if not BR_NETFILTER.exists():
         pytest.skip("needs br_netfilter")
     two, (web, db) = hosts[1], web_and_db

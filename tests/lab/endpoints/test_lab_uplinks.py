@@ -61,7 +61,7 @@ def test_the_documented_rule_serves_a_default_route_over_both_uplinks(
     lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:
     host = lab1.hosts[0]
-    manual = (Path(__file__).parents[3] / "docs/routing.md").read_text().splitlines()
+    manual = (Path(__file__).parents[3] / "docs/guides/routing.md").read_text().splitlines()
     web = attach(host, new_network("-d", "bridge"), *PUBLISH)
     first = wires.address(wires.GATEWAY_NUMBER)
     sh(host.ns, f"echo 1 >/proc/sys/net/ipv4/fib_multipath_hash_policy; ip route add {CLIENT[0]} "

@@ -82,7 +82,7 @@ def test_a_path_that_narrows_is_told_by_both_hosts_until_it_is_wide_again(
 
     wires.ip(*port, str(little))
     for host in jumbo.hosts:
-        host.json("reload")  # as docs/operate.md says for a network that was changed
+        host.json("reload")  # as docs/operation/operate.md says for a network that was changed
     try:
         for host, other in (jumbo.hosts, jumbo.hosts[::-1]):
             wait_for(f"{host.name} tells", NOTICED_S, lambda h=host: told(h) == ["mtu-mismatch"])

@@ -1,4 +1,4 @@
-"""The commands of docs/sites.md work as printed, and print what the page shows."""
+"""The commands of docs/guides/sites.md work as printed, and print what the page shows."""
 
 import json
 import re
@@ -20,7 +20,7 @@ from tests.support.sockets import Server, ask
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-PAGE = (Path(__file__).parents[3] / "docs/sites.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/guides/sites.md").read_text()
 INSPECTS = re.compile("members|curl|trace")  # these commands may be repeated until the hosts have caught up
 
 

@@ -12,7 +12,7 @@ from tests.lab.labtools import long_except
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite, file
 
-MANUAL = (Path(__file__).parents[3] / "docs" / "apply.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/guides/apply.md").read_text()
 EXAMPLE = re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1]
 BLUE = '[network.blue]\nsubnets = "10.1.0.0/24"\n'
 
