@@ -91,7 +91,7 @@ offered: setup-test  ## record additions to the public interface in the compatib
 	@$(BIN)/python -m tests.offered --add
 	@MESHD_OFFERED=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/lab/commands/test_lab_contract.py -k 'json or route'
 
-bpf: setup-bpf  ## recompile the BPF programs in meshd/acceleration/bpf; needs Debian 12
+bpf: setup-bpf  ## recompile the BPF programs in meshd/features/acceleration/bpf; needs Debian 12
 	@$(BIN)/python -m tests.bpf_object
 
 format: setup  ## format the code and apply ruff's safe fixes

@@ -11,9 +11,10 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from meshd import __version__, config, imports
+from meshd import __version__, config
 from meshd.errors import ConfigError, Expelled, MeshdError
-from meshd.storage import files
+from meshd.system.process import imports
+from meshd.system.storage import files
 from meshd.text import escaped
 
 DEFAULT_CONFIG = "/etc/meshd/meshd.toml"
@@ -60,7 +61,7 @@ def main(argv: list[str] | None = None) -> int:
         parser.error("argument --config: must not be empty")
     try:
         if options.kubernetes_watcher:  # its user cannot read the configuration
-            from meshd.kubewatch import program
+            from meshd.runtimes.kubewatch import program
 
             program.main(options.kubernetes_watcher)
         settings = config.parse(files.read_config_text(Path(options.config)), options.config)
@@ -69,27 +70,28 @@ def main(argv: list[str] | None = None) -> int:
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
             return 0
         if options.acceleration_loader:
-            from meshd.acceleration import helper
+            from meshd.features.acceleration import helper
 
             helper.main(settings, Path(options.config))
             return 0
         if options.docker_names:
-            from meshd.docker import namesender  # avoids importing the whole daemon
+            from meshd.runtimes.docker import namesender  # avoids importing the whole daemon
 
             namesender.main(settings.docker.socket)
             return 0
         if options.docker_sync:
-            from meshd.docker import synccommand
+            from meshd.runtimes.docker import synccommand
 
             synccommand.main(settings)
         # Pause garbage collection, which took a sixth of start-up although there is little garbage. The
         # daemon enables it again once it has loaded its state.
         gc.disable()
         with imports.sparingly():
-            from meshd import fips
+            from meshd.system.process import fips
 
             fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
-            from meshd import codecopy, daemon  # imported late, because --check does not need them
+            from meshd import daemon  # imported late, because --check does not need them
+            from meshd.system.process import codecopy
 
         codecopy.install()
         if daemon.main(settings, Path(options.config)):
@@ -105,8 +107,8 @@ def main(argv: list[str] | None = None) -> int:
 
 def _check_keys(keyring: Path) -> None:
     """Validate the keyring file and cluster.toml, if they exist. --check must also work before setup."""
-    from meshd.storage import founding
-    from meshd.wire.keys import parse_keyring
+    from meshd.core.wire.keys import parse_keyring
+    from meshd.system.storage import founding
 
     if os.path.lexists(keyring):
         parse_keyring(files.read_config_text(keyring), str(keyring))

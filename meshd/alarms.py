@@ -6,7 +6,7 @@ Declare an ``AlarmKind`` in the module that detects the problem, and call it to 
     alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.command("chmod", "600", path)))
 
 The alarm then appears in ``meshctl status``, ``meshctl doctor``, the metrics, the events and the log. These
-types do no I/O, so the gossip core can use them too. runtime/alarms.py holds the alarms that are active.
+types do no I/O, so the gossip core can use them too. agent/alarms.py holds the alarms that are active.
 """
 
 import msgspec

@@ -17,30 +17,31 @@ from pathlib import Path
 import structlog
 import trio
 
-from meshd import housekeeping, startup
-from meshd import log as logging
+from meshd import startup
 from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
-from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
-from meshd.docker.feature import DockerFeature
-from meshd.docker.server import DockerServer
-from meshd.endpoints import adopt, detach, hostaccess, lan
 from meshd.errors import MeshdError, Unavailable
-from meshd.hosts import invitations, ownaddress, rollback
-from meshd.hosts.feature import HostsFeature
-from meshd.hosts.health import status_line, update_status_line
-from meshd.http import activation
-from meshd.http.activation import PassedSockets
-from meshd.kernel.namespace import Namespace
+from meshd.features.endpoints import adopt, detach, hostaccess, lan
+from meshd.features.hosts import invitations, ownaddress, rollback
+from meshd.features.hosts.feature import HostsFeature
+from meshd.features.hosts.health import status_line, update_status_line
+from meshd.features.networks.ensure import ensure_bridge
+from meshd.features.policy import ledger
 from meshd.model import HostFacts, Kind
-from meshd.networks.ensure import ensure_bridge
-from meshd.policy import ledger
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Job
-from meshd.runtime.notify import notify, notify_reliably
-from meshd.runtime.watchdog import Watchdog, period_of
-from meshd.storage import identity
+from meshd.runtimes.cni.server import open_cni
+from meshd.runtimes.docker.feature import DockerFeature
+from meshd.runtimes.docker.server import DockerServer
+from meshd.system.agent import housekeeping
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Job
+from meshd.system.agent.notify import notify, notify_reliably
+from meshd.system.agent.watchdog import Watchdog, period_of
+from meshd.system.http import activation
+from meshd.system.http.activation import PassedSockets
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.process import log as logging
+from meshd.system.storage import identity
 
 log = structlog.get_logger()
 

@@ -19,37 +19,37 @@ import trio
 from meshd import __version__
 from meshd.alarms import AlarmKind
 from meshd.api.feature import ApiFeature
+from meshd.assembly import Features, build
 from meshd.config import Settings, own_name
-from meshd.endpoints.adoption import Adoption
+from meshd.core.node import Node, Trust
+from meshd.core.node.expulsion import FORMER_MAX
+from meshd.core.plan import names
+from meshd.core.state import capabilities
+from meshd.core.state.store import Store
+from meshd.core.wire import hostkeys, keys
+from meshd.core.wire.proofs import Signer
+from meshd.core.wire.stream import Channel
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.features import Features, build
-from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
-from meshd.hosts.seeds import FIRST_S, Seeds
-from meshd.kernel.host.underlay import Underlay
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.watch import Watch
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
+from meshd.features.hosts.seeds import FIRST_S, Seeds
 from meshd.model import Address, Forgotten, HostId, Kind, MemberFacts
-from meshd.node import Node, Trust
-from meshd.node.expulsion import FORMER_MAX
-from meshd.plan import names
-from meshd.runtime.clock import Clock
-from meshd.runtime.cluster import Cluster, Drivers, cluster_id
-from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.events import EventBus
-from meshd.runtime.gossip import Gossip, bind
-from meshd.runtime.reconcile import Reconciler
-from meshd.runtime.streams import Streams
-from meshd.runtime.tunnels import Tunnels
-from meshd.runtime.watchdog import Watchdog
-from meshd.state import capabilities
-from meshd.state.store import Store
-from meshd.storage import files, founding, identity, restore
-from meshd.storage.bootcopy import BootCopy, replay
-from meshd.storage.identity import Identity
-from meshd.storage.journal import Journal
-from meshd.wire import hostkeys, keys
-from meshd.wire.proofs import Signer
-from meshd.wire.stream import Channel
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster, Drivers, cluster_id
+from meshd.system.agent.diskwriter import DiskWriter
+from meshd.system.agent.events import EventBus
+from meshd.system.agent.gossip import Gossip, bind
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.streams import Streams
+from meshd.system.agent.tunnels import Tunnels
+from meshd.system.agent.watchdog import Watchdog
+from meshd.system.kernel.host.underlay import Underlay
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink.watch import Watch
+from meshd.system.storage import files, founding, identity, restore
+from meshd.system.storage.bootcopy import BootCopy, replay
+from meshd.system.storage.identity import Identity
+from meshd.system.storage.journal import Journal
 
 log = structlog.get_logger()
 

@@ -1,4 +1,4 @@
-"""Compiles the BPF programs into meshd/acceleration/bpf/programs.o: ``python -m tests.bpf_object``
+"""Compiles the BPF programs into meshd/features/acceleration/bpf/programs.o: ``python -m tests.bpf_object``
 
 The output is reproducible with one version of clang, so a test can compare the shipped object with its source."""
 
@@ -6,7 +6,7 @@ import subprocess
 import sysconfig
 from pathlib import Path
 
-from meshd.acceleration.loader import OBJECT
+from meshd.features.acceleration.loader import OBJECT
 
 CLANG, STRIP = "clang-14", "llvm-strip-14"  # Debian 12's
 

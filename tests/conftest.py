@@ -13,7 +13,7 @@ import trio
 from hypothesis import HealthCheck, settings
 
 from meshctl.setup import private_paths
-from meshd.runtime.worker import Worker
+from meshd.system.agent.worker import Worker
 from tests.platforms import marker
 
 pytest_plugins = ["tests.progress", "tests.retries", "tests.skips", "tests.workers"]

@@ -1,15 +1,15 @@
 """A kernel in memory for unit tests of the plan and the reconciler: strict about order (nothing can be put on or
 point to what is not there) and about what the kernel throws away by itself. The real one is in tests/kernel and in
-the lab; this file is written from kernel behaviour, independent of meshd.plan.changes.kernels."""
+the lab; this file is written from kernel behaviour, independent of meshd.core.plan.changes.kernels."""
 
 import copy
 import errno
 
 import msgspec
 
+from meshd.core.plan.changes import ops
+from meshd.core.plan.objects import Dump, FdbKey, Kernel, Link
 from meshd.errors import KernelError
-from meshd.plan.changes import ops
-from meshd.plan.objects import Dump, FdbKey, Kernel, Link
 
 
 class FakeTables:

@@ -2,9 +2,9 @@
 
 import hashlib
 
+from meshd.core.plan import names
+from meshd.core.plan.desired import View
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
-from meshd.plan import names
-from meshd.plan.desired import View
 
 A, B, C = (bytes([n]) * 16 for n in (0xA1, 0xB2, 0xC3))
 BLUE, RED, LAN = (bytes([n]) * 16 for n in (0x11, 0x22, 0x33))

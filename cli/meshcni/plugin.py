@@ -1,7 +1,7 @@
 #!/usr/bin/python3 -IS
 # meshd's CNI plugin. It passes the runtime's request to the daemon, and applies the response in the
-# container's namespace, which the daemon never enters. The daemon (meshd/cni/operations.py) validates the
-# request, packs every netlink message and produces the output.
+# container's namespace, which the daemon never enters. The daemon (meshd/runtimes/cni/operations.py)
+# validates the request, packs every netlink message and produces the output.
 #
 # The plugin starts anew for each ADD and DEL, so start-up dominates its run time: 7 ms, or 20 ms if it
 # imported socket and json. So it imports only modules written in C. The flags -I -S keep Python from
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 SOCKET = "/run/meshd/cni.sock"
 __version__ = "0.2.0"  # must equal meshctl.__version__, which this script cannot import
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
-PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
+PROTOCOL = b"1"  # version of the record format in meshd/runtimes/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
 # The size of a C long, which is the type of both fields of a struct timeval.
@@ -483,7 +483,7 @@ def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
         raise NoAnswer(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found, status = unpack(body), header[9:12].decode(errors="replace")
-    if status == "503":  # the daemon has reached its connection limit (meshd/http/server.py)
+    if status == "503":  # the daemon has reached its connection limit (meshd/system/http/server.py)
         raise NoAnswer(
             f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False
         )

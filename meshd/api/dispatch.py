@@ -9,13 +9,13 @@ import structlog
 import trio
 
 from meshd.errors import Forbidden, MeshdError, NotFound
-from meshd.feature import Feature, load_routes
-from meshd.http.body import decode
-from meshd.http.credentials import Access
-from meshd.http.errors import WrongMethod
-from meshd.http.exchange import Request, Response, audit
-from meshd.http.route import QUOTED_MAX_CHARS, Call, Route
-from meshd.ondemand import Deferred
+from meshd.features.base import Feature, load_routes
+from meshd.system.http.body import decode
+from meshd.system.http.credentials import Access
+from meshd.system.http.errors import WrongMethod
+from meshd.system.http.exchange import Request, Response, audit
+from meshd.system.http.route import QUOTED_MAX_CHARS, Call, Route
+from meshd.system.process.ondemand import Deferred
 
 
 class Api:

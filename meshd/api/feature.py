@@ -13,17 +13,17 @@ from meshd.api.metrics import (
     seconds_since_agreement,
 )
 from meshd.api.routes import OWN_ROUTES
-from meshd.feature import Feature, Metric
-from meshd.features import Features
-from meshd.hosts.expiry import Expiry
-from meshd.hosts.health import health, problems
-from meshd.hosts.mtuwatch import MtuWatch
-from meshd.networks import networks
-from meshd.ondemand import Deferred, on_demand
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.eventlog import EventLog
-from meshd.runtime.hooks import Hooks
-from meshd.runtime.query import Handler
+from meshd.assembly import Features
+from meshd.features.base import Feature, Metric
+from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.health import health, problems
+from meshd.features.hosts.mtuwatch import MtuWatch
+from meshd.features.networks import networks
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.eventlog import EventLog
+from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.query import Handler
+from meshd.system.process.ondemand import Deferred, on_demand
 
 METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",

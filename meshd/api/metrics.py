@@ -9,14 +9,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from meshd import __version__
-from meshd.feature import Feature
-from meshd.hosts.expiry import Expiry
-from meshd.http.exchange import Response
-from meshd.node import Node
-from meshd.ondemand import on_demand
-from meshd.runtime.clock import Clock
-from meshd.runtime.tables import Tables
-from meshd.swim.members import State
+from meshd.core.node import Node
+from meshd.core.swim.members import State
+from meshd.features.base import Feature
+from meshd.features.hosts.expiry import Expiry
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.tables import Tables
+from meshd.system.http.exchange import Response
+from meshd.system.process.ondemand import on_demand
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "rule", "nexthop", "fdb", "neigh", "nft")

@@ -7,12 +7,12 @@ from meshd.alarms import AlarmKind
 from meshd.api.metrics import MetricsPage
 from meshd.config import METRICS_PORT
 from meshd.errors import NotFound
-from meshd.http.credentials import Peer
-from meshd.http.exchange import Request, Response
-from meshd.http.server import Server
 from meshd.model import Address
-from meshd.runtime import sockets
-from meshd.runtime.cluster import Cluster
+from meshd.system.agent import sockets
+from meshd.system.agent.cluster import Cluster
+from meshd.system.http.credentials import Peer
+from meshd.system.http.exchange import Request, Response
+from meshd.system.http.server import Server
 
 ALARM = AlarmKind("metrics", check="settings")
 # A TCP client has no uid or gid on this host, so it is treated as the user `nobody`.

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from meshd import __version__
-from meshd.http.errors import ErrorBody
-from meshd.http.exchange import JSON
-from meshd.http.route import Route
+from meshd.system.http.errors import ErrorBody
+from meshd.system.http.exchange import JSON
+from meshd.system.http.route import Route
 
 Document = dict[str, Any]
 
@@ -19,6 +19,14 @@ DESCRIPTION = """\
 Each host serves this API on the Unix socket `/run/meshd/api.sock`. The caller is identified by the \
 socket's peer credentials: root may call everything, and members of the group `meshd` may call the \
 operations that are not marked `x-needs-root`. Later versions may add fields to responses."""
+
+# msgspec puts the module's name before a type's name that is not unique. Generated clients use these names,
+# so they stay as they were released.
+_PUBLIC_PREFIXES = {
+    "meshd.core.": "meshd.",
+    "meshd.features.": "meshd.",
+    "meshd.system.agent.": "meshd.runtime.",
+}
 
 
 def describe(routes: Sequence[Route]) -> Document:
@@ -36,12 +44,16 @@ def describe(routes: Sequence[Route]) -> Document:
         "description": "The request was refused or failed.",
         "content": _content(JSON, by_form[ErrorBody]),
     }
-    return {
+    document = {
         "openapi": "3.1.0",
         "info": {"title": "meshd", "version": __version__, "description": DESCRIPTION},
         "paths": paths,
         "components": {"schemas": _normalise_schema(components), "responses": {"Error": error}},
     }
+    text = msgspec.json.encode(document).decode()
+    for internal, public in _PUBLIC_PREFIXES.items():
+        text = text.replace(internal, public)
+    return msgspec.json.decode(text, type=Document)
 
 
 def _operation(route: Route, schemas: dict[Any, Document]) -> Document:

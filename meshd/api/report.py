@@ -5,24 +5,24 @@ from types import NoneType
 
 import msgspec
 
-from meshd.acceleration.feature import Accelerator
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import status
-from meshd.diagnose import doctor
-from meshd.diagnose.context import Doctor
-from meshd.diagnose.routes import diff
-from meshd.dns.server import Resolver
-from meshd.endpoints.views import EndpointFilter, endpoints
-from meshd.hosts import queries, ringkeys
-from meshd.hosts.checksums import Offload
-from meshd.hosts.mtuwatch import MtuWatch
-from meshd.hosts.views import members
-from meshd.kubernetes.enforcer import PodEnforcer
+from meshd.features.acceleration.feature import Accelerator
+from meshd.features.diagnose import doctor
+from meshd.features.diagnose.context import Doctor
+from meshd.features.diagnose.routes import diff
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.views import EndpointFilter, endpoints
+from meshd.features.hosts import queries, ringkeys
+from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.mtuwatch import MtuWatch
+from meshd.features.hosts.views import members
+from meshd.features.networks.views import all_networks
+from meshd.features.services.table import ServiceTable
 from meshd.model import HostId
-from meshd.networks.views import all_networks
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.query import Query
-from meshd.services.table import ServiceTable
+from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
 
 TEXT_MAX_CHARS = 1024 * 1024
 QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)

@@ -8,20 +8,20 @@ import msgspec
 import trio
 
 from meshd import __version__
-from meshd.acceleration.feature import Accelerator
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape, status
-from meshd.feature import load_routes
-from meshd.features import FEATURES
-from meshd.hosts.checksums import Offload
-from meshd.hosts.mtuwatch import MtuWatch
-from meshd.http.exchange import NDJSON, Response
-from meshd.http.route import ALL_HOSTS, SWITCH, Call, Content, Query, Route, json_response
-from meshd.kubernetes.enforcer import PodEnforcer
-from meshd.ondemand import on_demand
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.events import Event, EventBus
-from meshd.services.table import ServiceTable
+from meshd.assembly import FEATURES
+from meshd.features.acceleration.feature import Accelerator
+from meshd.features.base import load_routes
+from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.mtuwatch import MtuWatch
+from meshd.features.services.table import ServiceTable
+from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.events import Event, EventBus
+from meshd.system.http.exchange import NDJSON, Response
+from meshd.system.http.route import ALL_HOSTS, SWITCH, Call, Content, Query, Route, json_response
+from meshd.system.process.ondemand import on_demand
 
 FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
 

@@ -10,11 +10,11 @@ import trio
 
 from meshd.api.dispatch import Api
 from meshd.config import APPLY_FILE_MAX_BYTES
-from meshd.feature import Feature
-from meshd.http.credentials import Access
-from meshd.http.listen import open_listeners
-from meshd.http.server import ApiServer, Server
-from meshd.runtime.watchdog import Heartbeat
+from meshd.features.base import Feature
+from meshd.system.agent.watchdog import Heartbeat
+from meshd.system.http.credentials import Access
+from meshd.system.http.listen import open_listeners
+from meshd.system.http.server import ApiServer, Server
 
 # The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
 BODY_MAX_BYTES = 1 << 20

@@ -5,21 +5,21 @@ from collections import Counter
 import msgspec
 
 from meshd import __version__
-from meshd.acceleration.feature import Accelerator
-from meshd.acceleration.status import AccelerationShape
-from meshd.hosts.admission_checks import JoinRefusal, join_refusal
-from meshd.hosts.checksums import Offload
-from meshd.hosts.health import health, is_repairable
-from meshd.hosts.mtuwatch import MtuWatch
-from meshd.kubernetes.enforcer import PodEnforcer
-from meshd.kubernetes.health import NetworkPolicyShape
-from meshd.kubernetes.health import state as network_policy
+from meshd.core.swim.members import State
+from meshd.features.acceleration.feature import Accelerator
+from meshd.features.acceleration.status import AccelerationShape
+from meshd.features.hosts.admission_checks import JoinRefusal, join_refusal
+from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.health import health, is_repairable
+from meshd.features.hosts.mtuwatch import MtuWatch
+from meshd.features.networks import networks
+from meshd.features.services.table import ServiceTable
 from meshd.model import text_id
-from meshd.networks import networks
-from meshd.runtime.cluster import Cluster
-from meshd.runtime.tables import Tables
-from meshd.services.table import ServiceTable
-from meshd.swim.members import State
+from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.runtimes.kubernetes.health import NetworkPolicyShape
+from meshd.runtimes.kubernetes.health import state as network_policy
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
 
 
 class HostShape(msgspec.Struct, frozen=True):

@@ -32,16 +32,16 @@ from pairs import MESHD, ROUNDS, Pair, br_netfilter, compare, processor
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
-from meshd.endpoints.lan import PROBE_WAIT_S, PROBES
-from meshd.kernel.devices.lan import ContainerDevice
-from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import netlink
+from meshd.core.plan import names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import Link
+from meshd.features.endpoints.lan import PROBE_WAIT_S, PROBES
 from meshd.model import Attachment, HostFacts, Network, Subnet
-from meshd.plan import names
-from meshd.plan.changes.diff import diff
-from meshd.plan.desired import desired
-from meshd.plan.objects import Link
+from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import netlink
 from tests.plan_world import A, World
 
 HAND = "10.98.0"

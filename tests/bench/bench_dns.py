@@ -24,7 +24,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.process import signals_raised
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.names import NAME_SERVERS
 
 NAMES, ROUNDS, SECONDS, TRIALS = 1000, 5, 3, 20
 DNSMASQ_PORT = 5353

@@ -19,7 +19,7 @@ from pairs import MESHD, Pair, compare
 
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
-from meshd.plan import names, tunnel
+from meshd.core.plan import names, tunnel
 from tests.lab import wireguard
 
 TO_REACH = 0.9  # VXLAN takes 5 % of each packet

@@ -29,13 +29,13 @@ from conftest import Netns
 
 from meshctl.namespaces.process import signals_raised
 from meshd.config import NETLINK_BATCH
+from meshd.core.plan.changes.ops import DelFdb, PutFdb
+from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.daemon import GC_THRESHOLDS
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.watch import NETLINK_RCVBUF_BYTES, RTNLGRP_NEIGH
-from meshd.kernel.rows import rows
-from meshd.plan.changes.ops import DelFdb, PutFdb
-from meshd.plan.objects import FdbKey, FdbTarget
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink.watch import NETLINK_RCVBUF_BYTES, RTNLGRP_NEIGH
+from meshd.system.kernel.rows import rows
 
 DEVICE = "vx0"
 DST = bytes((10, 0, 0, 2))

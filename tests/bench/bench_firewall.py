@@ -19,14 +19,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from conftest import Netns
 
 from meshctl.namespaces.process import signals_raised
-from meshd.kernel.firewall import nfttool
-from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.firewall.nftelements import put
-from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.core.plan import names
+from meshd.core.plan.elements import commands
+from meshd.core.plan.firewall import port_elements, published_elements, render, script
 from meshd.model import Endpoint
-from meshd.plan import names
-from meshd.plan.elements import commands
-from meshd.plan.firewall import port_elements, published_elements, render, script
+from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nftelements import put
+from meshd.system.kernel.netlink.own_events import OwnEvents
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 SIZES = (10, 10_000)

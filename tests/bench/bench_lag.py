@@ -22,10 +22,10 @@ import trio
 from conftest import Netns
 
 from meshctl.namespaces.process import signals_raised
-from meshd.kernel.namespace import Namespace
-from meshd.plan import names
-from meshd.plan.changes.ops import DelLink, PutLink
-from meshd.plan.objects import Link
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import DelLink, PutLink
+from meshd.core.plan.objects import Link
+from meshd.system.kernel.namespace import Namespace
 
 STEP_S = 0.005  # finer than the daemon's gauge: a datagram is to be read and a timer to fire at any moment
 IDLE_S = 5.0

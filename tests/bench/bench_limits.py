@@ -33,8 +33,8 @@ from benchlib import Unix
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
+from meshd.core.plan import names
 from meshd.model import Attachment, Item, Kind, Version
-from meshd.plan import names
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 ON_A_BRIDGE = 500  # a bridge of the kernel has 1,023 ports at most

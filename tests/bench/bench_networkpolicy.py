@@ -32,8 +32,8 @@ from realtools import Image
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.process import signals_raised
-from meshd.kubernetes import protocol
-from meshd.state.pods import full_name
+from meshd.core.state.pods import full_name
+from meshd.runtimes.kubernetes import protocol
 from tests.lab.podtools import add_pod
 from tests.support.netpolicies import Party, policy
 from tests.support.sockets import Server, ask

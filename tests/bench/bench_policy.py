@@ -31,7 +31,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.netns import inside, opened
 from meshctl.namespaces.process import signals_raised
-from meshd.kernel.namespace import Namespace
+from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import Model, port
 from tests.support.sockets import socket_in
 

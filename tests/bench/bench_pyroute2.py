@@ -14,10 +14,10 @@ from contextlib import closing
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from meshd.kernel.devices import linkdump, linkwrite
-from meshd.kernel.netlink import netlink
-from meshd.kernel.rows import rows
-from meshd.plan.objects import FdbKey, FdbTarget, NeighKey
+from meshd.core.plan.objects import FdbKey, FdbTarget, NeighKey
+from meshd.system.kernel.devices import linkdump, linkwrite
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.rows import rows
 
 COUNT, ROUNDS = 1000, 9
 VTEP = bytes((10, 0, 0, 2))

@@ -42,18 +42,18 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
 from meshctl.namespaces import netns
 from meshctl.namespaces.process import signals_raised
+from meshd.core.plan import names
+from meshd.core.plan.changes.kernelcache import KernelCache
+from meshd.core.plan.changes.ops import PutLink
+from meshd.core.plan.objects import Link
+from meshd.core.plan.view import View
+from meshd.core.state.addresses.usage import Usage
 from meshd.daemon import GC_THRESHOLDS
-from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.namespace import Namespace
 from meshd.model import Attachment, Endpoint, HostFacts, Item, Kind, Network, Subnet, Version
-from meshd.plan import names
-from meshd.plan.changes.kernelcache import KernelCache
-from meshd.plan.changes.ops import PutLink
-from meshd.plan.objects import Link
-from meshd.plan.view import View
-from meshd.state.addresses.usage import Usage
-from meshd.storage.bootcopy import replay
-from meshd.storage.journal import Journal
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.journal import Journal
 
 MARK = "aabbccdd"
 ME, NETWORK = bytes([1]) * 16, bytes([9]) * 16

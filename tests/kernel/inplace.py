@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink import frames, netlink
 
 CLONE_NEWNET = 0x40000000
 NEWLINK, DELLINK, GETLINK, NEWADDR, DELADDR, GETADDR = 16, 17, 18, 20, 21, 22

@@ -6,12 +6,10 @@ import ipaddress
 import json
 import sys
 
-from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.namespace import Namespace
-from meshd.plan import names
-from meshd.plan.changes.ops import PutAddr, PutFdb, PutLink, PutNeigh, SetFirewall
-from meshd.plan.firewall import member_elements, render
-from meshd.plan.objects import (
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import PutAddr, PutFdb, PutLink, PutNeigh, SetFirewall
+from meshd.core.plan.firewall import member_elements, render
+from meshd.core.plan.objects import (
     Addr,
     FdbKey,
     FdbTarget,
@@ -21,6 +19,8 @@ from meshd.plan.objects import (
     Port,
     Vxlan,
 )
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.namespace import Namespace
 
 NETWORK = bytes(range(16))
 MARK = "0badcafe"

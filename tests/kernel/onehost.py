@@ -6,12 +6,12 @@ import itertools
 import socket
 import time
 
-from meshd.kernel.namespace import Namespace
+from meshd.core.plan import names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.desired import desired
+from meshd.core.plan.view import View
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
-from meshd.plan import names
-from meshd.plan.changes.diff import diff
-from meshd.plan.desired import desired
-from meshd.plan.view import View
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 

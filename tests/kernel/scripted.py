@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink import frames, netlink
 
 
 def refusal(number):

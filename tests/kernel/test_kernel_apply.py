@@ -5,11 +5,8 @@ import errno
 import pytest
 
 from meshd.config import NETLINK_BATCH
-from meshd.errors import KernelError
-from meshd.kernel.apply import PACKED_ROWS, RUN_ROWS
-from meshd.kernel.namespace import Namespace
-from meshd.plan.changes.kinds import text
-from meshd.plan.changes.ops import (
+from meshd.core.plan.changes.kinds import text
+from meshd.core.plan.changes.ops import (
     DelAddr,
     DelElement,
     DelFdb,
@@ -26,8 +23,11 @@ from meshd.plan.changes.ops import (
     RemakeLink,
     SetFirewall,
 )
-from meshd.plan.elements import element
-from meshd.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey
+from meshd.errors import KernelError
+from meshd.system.kernel.apply import PACKED_ROWS, RUN_ROWS
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
@@ -219,7 +219,9 @@ def test_a_port_that_is_not_deleted_stays_guarded(host, monkeypatch):
     busy = KernelError(veth, errno=errno.EBUSY, words="busy")
     delete = [DelLink(veth), *map(DelElement, guards), DelElement(other), SetFirewall("")]
     with monkeypatch.context() as patch:
-        patch.setattr("meshd.kernel.devices.links.Links.delete", lambda links, names: [busy] * len(names))
+        patch.setattr(
+            "meshd.system.kernel.devices.links.Links.delete", lambda links, names: [busy] * len(names)
+        )
         failed = apply(host, *delete)
     assert [op for op, _ in failed] == [delete[0], *delete[1:3], delete[4]]
     assert {error.words for _, error in failed[1:]} == {"the object that it protects still exists"}

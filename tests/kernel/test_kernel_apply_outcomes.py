@@ -6,16 +6,16 @@ from unittest.mock import Mock, call
 import pytest
 from msgspec.structs import replace
 
+from meshd.core.plan.changes import ops
+from meshd.core.plan.changes.stale_flows import FlowChanges, Published
+from meshd.core.plan.elements import data, element
+from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Link, NeighKey, Route
 from meshd.errors import KernelError
-from meshd.kernel.apply import Applier
-from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kernel.rows import addresses, rows
-from meshd.plan.changes import ops
-from meshd.plan.changes.stale_flows import FlowChanges, Published
-from meshd.plan.elements import data, element
-from meshd.plan.objects import Addr, FdbKey, FdbTarget, Link, NeighKey, Route
+from meshd.system.kernel.apply import Applier
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.rows import addresses, rows
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, raising, refusal
 

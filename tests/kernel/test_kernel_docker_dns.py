@@ -9,12 +9,12 @@ import msgspec
 import pytest
 import trio
 
-from meshd.dns import message, proxy, standby
-from meshd.dns.shares import FairSlots
-from meshd.dns.snapshot import NetworkNames, Snapshot, View
-from meshd.docker import dnshelper, intercept
-from meshd.docker.dnshelper import DnsHelper
-from meshd.docker.helperlink import HelperError, HelperLink
+from meshd.features.dns import message, proxy, standby
+from meshd.features.dns.shares import FairSlots
+from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
+from meshd.runtimes.docker import dnshelper, intercept
+from meshd.runtimes.docker.dnshelper import DnsHelper
+from meshd.runtimes.docker.helperlink import HelperError, HelperLink
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, FIRST
 

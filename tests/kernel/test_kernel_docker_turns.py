@@ -7,10 +7,10 @@ import msgspec
 import pytest
 import trio
 
-from meshd.docker import opens, starts, turns
-from meshd.docker.opens import OpenWatch
-from tests.unit.docker.datadirs import DataDir, id_of
-from tests.unit.docker.dockerd import NET
+from meshd.runtimes.docker import opens, starts, turns
+from meshd.runtimes.docker.opens import OpenWatch
+from tests.unit.runtimes.docker.datadirs import DataDir, id_of
+from tests.unit.runtimes.docker.dockerd import NET
 
 
 async def until(holds):

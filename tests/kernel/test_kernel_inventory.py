@@ -3,9 +3,9 @@
 import pytest
 
 from meshd.config import GOSSIP_PORT, VXLAN_PORT
-from meshd.plan import firewall
-from meshd.plan.host import transit
-from meshd.plan.inventory import ON_HOST, Space
+from meshd.core.plan import firewall
+from meshd.core.plan.host import transit
+from meshd.core.plan.inventory import ON_HOST, Space
 from tests.support.kernel import FakeReconciler
 from tests.support.resources import in_use, unlisted
 from tests.support.world import World

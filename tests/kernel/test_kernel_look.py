@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.diagnose.evidence import look
+from meshd.features.diagnose.evidence import look
 from tests.support.traced import web_and_db
 
 

@@ -8,16 +8,16 @@ import subprocess
 import msgspec
 import pytest
 
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.rows import rows
-from meshd.kernel.rows.nexthops import NEXTHOP_BASE
+from meshd.core.plan import elements, names
+from meshd.core.plan.changes.kernelcache import KernelCache
+from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement
+from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.model import Attachment
-from meshd.plan import elements, names
-from meshd.plan.changes.kernelcache import KernelCache
-from meshd.plan.changes.ops import DelElement, MoveFdb, PutElement
-from meshd.plan.claims import ROUTE_PROTOCOL
-from meshd.plan.desired import desired
-from meshd.plan.objects import FdbKey, FdbTarget
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rows.nexthops import NEXTHOP_BASE
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, World, facts, id_of, ip4

@@ -6,13 +6,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import DelElement, PutLink, PutNeigh
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import Link, NeighKey
 from meshd.errors import KernelError
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.wireguard.tunnel import Wireguard
-from meshd.plan import names
-from meshd.plan.changes.ops import DelElement, PutLink, PutNeigh
-from meshd.plan.elements import element
-from meshd.plan.objects import Link, NeighKey
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.wireguard.tunnel import Wireguard
 from tests.kernel.layout import ALIAS, BRIDGE, ENDPOINTS, MARK, NETWORK, ip, mac, make_pair
 from tests.kernel.scripted import netlink_sockets, no_sockets
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan import names
-from meshd.plan.changes.ops import DelElement, MoveFdb, PutElement, PutFdb, PutLink, PutNeigh
-from meshd.plan.elements import element
-from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey, Port
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement, PutFdb, PutLink, PutNeigh
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import FdbKey, FdbTarget, Link, NeighKey, Port
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel import layout
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (

@@ -12,8 +12,8 @@ from ipaddress import ip_address
 
 import pytest
 
+from meshd.core.plan import firewall
 from meshd.model import Endpoint, Network
-from meshd.plan import firewall
 from tests.kernel import handmade as frames
 from tests.kernel.onehost import WAIT_S, token
 from tests.support.safety import promise

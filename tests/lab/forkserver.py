@@ -24,7 +24,7 @@ MAX_FDS = 16
 IMPORTED_LATE = (
     "pyroute2",
     "meshctl.lab.cluster",
-    "meshd.endpoints.steps",
+    "meshd.features.endpoints.steps",
     "cryptography.hazmat.primitives.asymmetric.ed25519",
     "cryptography.hazmat.backends.openssl.backend",
 )
@@ -63,7 +63,7 @@ def load_meshctl():
 
 
 def load_meshd():
-    with importlib.import_module("meshd.imports").sparingly():
+    with importlib.import_module("meshd.system.process.imports").sparingly():
         importlib.import_module("meshd.daemon")
     for module in DAEMON_IMPORTS_LATE:
         importlib.import_module(module)

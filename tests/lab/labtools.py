@@ -40,7 +40,7 @@ class Attached:
 
     @property
     def devices(self) -> str:
-        """What the names of its network's devices end in (meshd/plan/names.py)."""
+        """What the names of its network's devices end in (meshd/core/plan/names.py)."""
         return str(self.host.get("networks", self.endpoint["network"])["id"][:8])
 
     @property

@@ -77,8 +77,9 @@ def settings_in(folder):
 
 async def main(folders):
     time.process_time = time.thread_time = lambda: 0.0  # or a slow machine would lengthen some intervals
-    from meshd import daemon, housekeeping, log
-    from meshd.runtime import wakeups, worker
+    from meshd import daemon
+    from meshd.system.agent import housekeeping, wakeups, worker
+    from meshd.system.process import log
 
     def attempt(job, *args, attempt=housekeeping._attempt):
         count("periodic jobs", name_of(job.run))

@@ -16,14 +16,14 @@ from meshctl.setup import install
 from meshd import config
 from meshd.api import metrics
 from meshd.api.feature import ApiFeature
-from meshd.cni import config as cniconfig
-from meshd.cni import result as cniresult
-from meshd.docker import driver as cnmdriver
-from meshd.docker import plugin
-from meshd.endpoints.request import Netns
-from meshd.features import FEATURES
-from meshd.http import errors
-from meshd.state.networks import docker, request
+from meshd.assembly import FEATURES
+from meshd.core.state.networks import docker, request
+from meshd.features.endpoints.request import Netns
+from meshd.runtimes.cni import config as cniconfig
+from meshd.runtimes.cni import result as cniresult
+from meshd.runtimes.docker import driver as cnmdriver
+from meshd.runtimes.docker import plugin
+from meshd.system.http import errors
 from tests.offered import lists
 from tests.support import preload
 

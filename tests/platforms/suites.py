@@ -67,7 +67,7 @@ class Job(NamedTuple):
 
 
 def quick() -> list[Job]:
-    """Return the jobs for a change to meshd/kernel, the slowest first."""
+    """Return the jobs for a change to meshd/system/kernel, the slowest first."""
     return [
         Job("kernel-dependent tests", "6.1", (*PYTEST, *KERNEL_DEPENDENT)),
         Job("kernel tests", debian13.NAME, (*PYTEST, "tests/kernel")),

@@ -20,7 +20,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.names import NAME_SERVERS
 from tests.support.safety import promise
 
 pytestmark = pytest.mark.long

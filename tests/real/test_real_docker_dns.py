@@ -18,7 +18,7 @@ from realdocker import IMAGE, Engine
 
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.netns import inside
-from meshd.docker.intercept import ALIVE_S
+from meshd.runtimes.docker.intercept import ALIVE_S
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
 from tests.support.getaddrinfo import C_SOURCE

@@ -8,7 +8,7 @@ from realdocker import Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.names import NAME_SERVERS
 from tests.support.safety import promise
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.kernel.host import buildconfig
+from meshd.system.kernel.host import buildconfig
 from tests.platforms import arm64, guest
 
 KERNELS = {f"{each.__name__} {name}": (each, name) for each in (guest, arm64) for name in each.KERNELS}

@@ -19,8 +19,8 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from meshd.diagnose.collisions import MARKS, TABLES
-from meshd.plan import marks
+from meshd.core.plan import marks
+from meshd.features.diagnose.collisions import MARKS, TABLES
 from tests.lab.labtools import Attached
 from tests.support import tailscale
 from tests.support.lab_services import set_br_netfilter

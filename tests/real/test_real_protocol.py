@@ -8,8 +8,8 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
-from meshd.cni.config import SINCE, VERSIONS
-from meshd.cni.result import LEGACY_VERSIONS
+from meshd.runtimes.cni.config import SINCE, VERSIONS
+from meshd.runtimes.cni.result import LEGACY_VERSIONS
 from tests.lab.cnitools import CniError, Runtime
 
 NETWORK = "proto"

@@ -20,7 +20,7 @@ from bootedmesh import (
 )
 
 from meshd.config import Settings
-from meshd.hosts.duplicate_id import reset_instructions
+from meshd.features.hosts.duplicate_id import reset_instructions
 from tests.lab import wireguard
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

@@ -398,8 +398,8 @@ def test_pyroute2_works_in_the_units_sandbox(lan: BootedLan) -> None:
 
 
 LOOKUP = """import trio
-from meshd.kernel.netlink import iproute
-from meshd.runtime.worker import Worker
+from meshd.system.kernel.netlink import iproute
+from meshd.system.agent.worker import Worker
 
 def look_up():
     with iproute.connect() as ip:

@@ -10,13 +10,13 @@ from contextvars import ContextVar
 
 import msgspec
 
-from meshd.diagnose import ping, relay, trace
-from meshd.dns import outage
-from meshd.dns.server import ALARM
+from meshd.core.wire.items import encode_item
 from meshd.errors import MeshdError
-from meshd.hosts import queries
+from meshd.features.diagnose import ping, relay, trace
+from meshd.features.dns import outage
+from meshd.features.dns.server import ALARM
+from meshd.features.hosts import queries
 from meshd.model import Kind
-from meshd.wire.items import encode_item
 
 VARIABLE = "MESHD_RECORD_TO"
 KINDS = (

@@ -8,17 +8,17 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.diagnose import ping, relay, trace
-from meshd.diagnose.facts import Silence
-from meshd.diagnose.requests import PingRequest, TraceRequest
-from meshd.dns import outage
-from meshd.dns.server import ALARM
+from meshd.core.state import readiness
+from meshd.core.wire.items import decode_item
 from meshd.errors import Unavailable
-from meshd.hosts import queries
+from meshd.features.diagnose import ping, relay, trace
+from meshd.features.diagnose.facts import Silence
+from meshd.features.diagnose.requests import PingRequest, TraceRequest
+from meshd.features.dns import outage
+from meshd.features.dns.server import ALARM
+from meshd.features.hosts import queries
+from meshd.features.monitor.prober import Outage
 from meshd.model import Kind
-from meshd.monitor.prober import Outage
-from meshd.state import readiness
-from meshd.wire.items import decode_item
 from tests.recorded import files
 from tests.recorded.recorder import path_key, query_key
 from tests.support.world import World

@@ -3,7 +3,7 @@
 import json
 
 from meshd.api import openapi
-from meshd.http import errors
+from meshd.system.http import errors
 from tests.reference.markdown import code, document, table
 from tests.support.preload import ROUTES
 

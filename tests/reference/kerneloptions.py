@@ -1,6 +1,6 @@
 """docs/reference/kernel.md: the kernel options that meshd needs."""
 
-from meshd.plan.kerneloptions import OPTIONAL, REQUIRED
+from meshd.core.plan.kerneloptions import OPTIONAL, REQUIRED
 from tests.reference.markdown import code, document, table
 
 INTRODUCTION = """
@@ -57,4 +57,4 @@ def page() -> str:
         ("Option", "Module", "Needed for"), ((*cells(each), each.needed_for) for each in OPTIONAL)
     )
     blocks = (INTRODUCTION, required, FEATURES, optional, MISSING)
-    return document("Kernel options", "meshd/plan/kerneloptions.py", *blocks)
+    return document("Kernel options", "meshd/core/plan/kerneloptions.py", *blocks)

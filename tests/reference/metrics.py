@@ -4,7 +4,7 @@ from unittest.mock import MagicMock
 
 from meshd.api.feature import ApiFeature
 from meshd.api.metrics import MetricsPage
-from meshd.features import FEATURES
+from meshd.assembly import FEATURES
 from tests.reference.markdown import code, document, table
 
 SUFFIXES = {"counter": "_total", "info": "_info"}

@@ -1,7 +1,7 @@
 """docs/reference/resources.md: the kernel resources of meshd and of other programs."""
 
-from meshd.plan import marks
-from meshd.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Space
+from meshd.core.plan import marks
+from meshd.core.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Space
 from tests.reference.markdown import code, document, table
 
 INTRODUCTION = """
@@ -52,4 +52,4 @@ def page() -> str:
         blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Program", "Value", "Purpose"), rows)]
     inside = [(each.space.value, _value(each.space, each.value), each.purpose) for each in IN_CONTAINERS]
     blocks += ["## Inside containers", table(("Resource", "Value", "Purpose"), inside)]
-    return document("Kernel resources reference", "meshd/plan/inventory.py", INTRODUCTION, *blocks)
+    return document("Kernel resources reference", "meshd/core/plan/inventory.py", INTRODUCTION, *blocks)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import inspect
 
 from meshd import config
-from meshd.hosts.reload import LIVE
+from meshd.features.hosts.reload import LIVE
 from tests.reference.markdown import code, document, table
 
 EXAMPLE = Path(__file__).parents[2] / "configs" / "meshd.toml"

@@ -4,14 +4,14 @@ The decisions are the product's. Only the requests between hosts are simplified:
 hosts can reach each other. A ``released`` host follows the rules of the version before the feature "grants".
 """
 
+from meshd.core.node import takeover
+from meshd.core.state.addresses import blocks, confirm
+from meshd.core.state.addresses.allocation import NeedBlock, choose
+from meshd.core.state.addresses.grants import GrantBook
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.usage import Usage
 from meshd.errors import MeshdError
 from meshd.model import Confirmed, Endpoint, Item, Kind, Network, Subnet, Version
-from meshd.node import takeover
-from meshd.state.addresses import blocks, confirm
-from meshd.state.addresses.allocation import NeedBlock, choose
-from meshd.state.addresses.grants import GrantBook
-from meshd.state.addresses.layout import Layout
-from meshd.state.addresses.usage import Usage
 
 NET = b"N" * 16
 SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]

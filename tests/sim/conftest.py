@@ -4,8 +4,8 @@ from functools import cache
 
 import pytest
 
-from meshd.node import authority, ringkeys
-from meshd.wire import hostkeys, proofs
+from meshd.core.node import authority, ringkeys
+from meshd.core.wire import hostkeys, proofs
 
 
 @pytest.fixture(autouse=True)

@@ -6,9 +6,9 @@ import math
 import msgspec
 
 from meshd.config import RESTART_MAX_S
+from meshd.core.plan import names, tunnel
+from meshd.core.plan.topology import Topology
 from meshd.model import Address
-from meshd.plan import names, tunnel
-from meshd.plan.topology import Topology
 from tests.sim.world import CLUSTER, World
 
 TARGET_S = 30  # traffic must resume this soon after a fault

@@ -6,8 +6,8 @@ idle runs at once, and so does not notice by itself how busy the machine is.
 
 from collections import Counter
 
-from meshd.node import Changed
-from meshd.swim.events import MemberAlive, MemberFailed, MemberSuspect
+from meshd.core.node import Changed
+from meshd.core.swim.events import MemberAlive, MemberFailed, MemberSuspect
 from tests.sim.world import World
 
 SLICE_S = 0.005

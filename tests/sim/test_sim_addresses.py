@@ -7,12 +7,12 @@ import pytest
 from addressing import NET, SPACE, Addressing
 from world import World, cluster
 
+from meshd.core.node import Node
+from meshd.core.node.freshness import Freshness
+from meshd.core.state.addresses import confirm
+from meshd.core.state.addresses.allocation import free_space_by_owner
+from meshd.core.state.store import Store
 from meshd.model import Forgotten, Item, Kind, Rank, Version
-from meshd.node import Node
-from meshd.node.freshness import Freshness
-from meshd.state.addresses import confirm
-from meshd.state.addresses.allocation import free_space_by_owner
-from meshd.state.store import Store
 
 STEPS = 50
 MACHINES_MAX = 8

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from meshd.core.state import store as rule
+from meshd.core.state.store import Store
 from meshd.model import MOVED, Endpoint, HostFacts, Item, Kind, Released, Version
-from meshd.state import store as rule
-from meshd.state.store import Store
 
 NET = b"n" * 16
 

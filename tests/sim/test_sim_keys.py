@@ -3,8 +3,8 @@
 import pytest
 from world import cluster, preloaded, size
 
+from meshd.core.swim.events import MemberFailed
 from meshd.model import Forgotten, Item, Kind, Version
-from meshd.swim.events import MemberFailed
 from tests.lab.labtools import long_except
 
 

@@ -5,10 +5,10 @@ import statistics
 import pytest
 from world import cluster, size
 
+from meshd.core.node import Node
+from meshd.core.swim.events import Cloned, MemberDegraded, MemberFailed, MemberSuspect, Paused
 from meshd.daemon import RESTART_ANNOUNCED_S
 from meshd.model import Kind, Rank
-from meshd.node import Node
-from meshd.swim.events import Cloned, MemberDegraded, MemberFailed, MemberSuspect, Paused
 
 DETECTED_S = 12.0
 

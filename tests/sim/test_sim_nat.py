@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from meshd.config import INCARNATION_MAX
+from meshd.core.node import RouteChanged
+from meshd.core.node.relaychoice import LINGER_S
+from meshd.core.plan.topology import Topology
+from meshd.core.swim.events import MemberChanged
 from meshd.messages import Suspect
 from meshd.model import Address, Item, Kind, Rank, Route, Version
-from meshd.node import RouteChanged
-from meshd.node.relaychoice import LINGER_S
-from meshd.plan.topology import Topology
-from meshd.swim.events import MemberChanged
 from tests.lab.labtools import long_except
 from tests.sim.nat import TARGET_S, Internet, build, settle
 from tests.sim.world import World, size

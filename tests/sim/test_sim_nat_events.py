@@ -3,8 +3,8 @@
 import itertools
 from random import Random
 
-from meshd.node import RouteChanged
-from meshd.node.relaychoice import LINGER_S
+from meshd.core.node import RouteChanged
+from meshd.core.node.relaychoice import LINGER_S
 from tests.sim.nat import TARGET_S, build
 from tests.sim.world import size
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.swim.events import MemberFailed, MemberSuspect
+from meshd.core.swim.events import MemberFailed, MemberSuspect
 from tests.sim.overload import SharedCores
 from tests.sim.world import preloaded
 

@@ -5,10 +5,10 @@ import copy
 
 import pytest
 
+from meshd.core.node import Renewed
+from meshd.core.state.store import Store
+from meshd.core.swim.events import Cloned, MemberFailed
 from meshd.model import Kind
-from meshd.node import Renewed
-from meshd.state.store import Store
-from meshd.swim.events import Cloned, MemberFailed
 from tests.lab.labtools import long_except
 from tests.sim.world import cluster, size
 

@@ -6,13 +6,13 @@ import os
 import pytest
 from theft import Theft
 
+from meshd.core.node import Node
+from meshd.core.node.authority import Authority
+from meshd.core.node.dismissal import Dismissal
+from meshd.core.node.gate import Gate
+from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.key_exchange import Answer
 from meshd.model import Forgotten
-from meshd.node import Node
-from meshd.node.authority import Authority
-from meshd.node.dismissal import Dismissal
-from meshd.node.gate import Gate
-from meshd.wire.hostkeys import expulsion_text, verify_signature
-from meshd.wire.key_exchange import Answer
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 STEPS = 40

@@ -8,6 +8,9 @@ from addressing import NET, Addressing
 from msgspec.structs import replace
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
 
+from meshd.core.state.addresses.grants import grant_item
+from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.features.policy import records
 from meshd.model import (
     Forgotten,
     Grant,
@@ -21,9 +24,6 @@ from meshd.model import (
     Subnet,
     Version,
 )
-from meshd.policy import records
-from meshd.state.addresses.grants import grant_item
-from meshd.wire.hostkeys import expulsion_text, verify_signature
 
 BLUE = b"b" * 16
 

@@ -9,10 +9,10 @@ from addressing import Addressing
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, RING, cluster
 
+from meshd.core.node import expulsion
+from meshd.core.state.store import Store
+from meshd.core.wire.keys import Keyring, RingKey
 from meshd.model import Forgotten, Item, Kind, Network, Rank, Removed, Version
-from meshd.node import expulsion
-from meshd.state.store import Store
-from meshd.wire.keys import Keyring, RingKey
 
 HOUSEKEEPING_S = 5.0
 MACHINES_MAX = 8

@@ -17,9 +17,7 @@ from random import Random
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from meshd.messages import Want
-from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Version
-from meshd.node import (
+from meshd.core.node import (
     FetchWanted,
     JoinAsked,
     Node,
@@ -29,13 +27,15 @@ from meshd.node import (
     Trust,
     expulsion,
 )
-from meshd.node.gate import NotCurrent
-from meshd.spread import repair
-from meshd.state.store import Store
-from meshd.swim.events import MemberFailed, MemberSuspect
-from meshd.wire import hostkeys, rolls
-from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.proofs import Signer
+from meshd.core.node.gate import NotCurrent
+from meshd.core.spread import repair
+from meshd.core.state.store import Store
+from meshd.core.swim.events import MemberFailed, MemberSuspect
+from meshd.core.wire import hostkeys, rolls
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.core.wire.proofs import Signer
+from meshd.messages import Want
+from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Version
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 WALL_S = 1_800_000_000.0

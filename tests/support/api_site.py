@@ -4,9 +4,9 @@ import json
 
 from meshd.api.dispatch import Api
 from meshd.errors import MeshdError
-from meshd.http.credentials import Access, Peer
-from meshd.http.errors import error_response
-from meshd.http.exchange import Request
+from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.errors import error_response
+from meshd.system.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import World
 

@@ -1,8 +1,8 @@
 """A network and an attach request with default values."""
 
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.networks import networks
-from meshd.state.networks.request import NetworkRequest
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks import networks
 from tests.support.cluster import BOOT
 
 

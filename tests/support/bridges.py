@@ -6,14 +6,14 @@ import msgspec
 import pytest
 import trio
 
-from meshd.bridges import bridges, managers, ports
-from meshd.bridges import keeper as bridgekeep
-from meshd.bridges.bridges import BridgeRequest
-from meshd.bridges.ports import PortRequest
+from meshd.core.plan import names
+from meshd.core.plan.host.bridges import DeviceConfiguration, Nic
 from meshd.errors import KernelError
-from meshd.plan import names
-from meshd.plan.host.bridges import DeviceConfiguration, Nic
-from meshd.runtime.alarms import Alarms
+from meshd.features.bridges import bridges, managers, ports
+from meshd.features.bridges import keeper as bridgekeep
+from meshd.features.bridges.bridges import BridgeRequest
+from meshd.features.bridges.ports import PortRequest
+from meshd.system.agent.alarms import Alarms
 from tests.support.world import World
 
 ETH_MAC, OTHER_MAC = bytes.fromhex("0200000000e0"), bytes.fromhex("0200000000e1")

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 from meshd import startup
 from meshd.config import Settings
-from meshd.hosts.seeds import Seeds
+from meshd.core.node import Node, Trust
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address
-from meshd.node import Node, Trust
-from meshd.runtime.clock import Clock
-from meshd.runtime.cluster import Cluster, Drivers
-from meshd.runtime.events import EventBus
-from meshd.wire.keys import Keyring, RingKey
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster, Drivers
+from meshd.system.agent.events import EventBus
 from tests.support.preload import finish
 from tests.support.transport import Unplugged
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from meshd.networks import networks
-from meshd.state.networks.request import NetworkRequest
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.networks import networks
 from tests.support.world import World
-from tests.unit.cni.cni_calls import Runtime, address_dump, default_dump, link_answer
+from tests.unit.runtimes.cni.cni_calls import Runtime, address_dump, default_dump, link_answer
 
 V4, V6 = "10.1.0.0/24", "fd00:1::/64"
 

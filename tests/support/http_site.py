@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 import trio
 
 from meshd.errors import NotFound
-from meshd.http.credentials import credentials
-from meshd.http.exchange import NDJSON, Request, Response
-from meshd.http.listen import listen, remove
-from meshd.http.server import Server
+from meshd.system.http.credentials import credentials
+from meshd.system.http.exchange import NDJSON, Request, Response
+from meshd.system.http.listen import listen, remove
+from meshd.system.http.server import Server
 
 
 class Log:

@@ -5,12 +5,12 @@ from contextlib import asynccontextmanager, contextmanager
 import msgspec
 import trio
 
+from meshd.core.plan.changes.ops import PutLink
+from meshd.core.plan.host.bridges import DeviceConfiguration, Nic
+from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.objects import Link
+from meshd.core.state import kubeservices
 from meshd.errors import KernelError
-from meshd.plan.changes.ops import PutLink
-from meshd.plan.host.bridges import DeviceConfiguration, Nic
-from meshd.plan.host.forwarding import Forwarding
-from meshd.plan.objects import Link
-from meshd.state import kubeservices
 
 REFUSED_BY_KERNEL = KernelError("device mh", errno=95, words="operation not supported")
 

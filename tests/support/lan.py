@@ -4,12 +4,12 @@ import ipaddress
 
 import msgspec
 
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.kernel.devices.lan import ContainerDevice
+from meshd.core.plan.host.parents import Parent, missing_feature
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks import networks
 from meshd.model import text_ip
-from meshd.networks import networks
-from meshd.plan.host.parents import Parent, missing_feature
-from meshd.state.networks.request import NetworkRequest
+from meshd.system.kernel.devices.lan import ContainerDevice
 from tests.support.cluster import BOOT
 from tests.support.world import World
 

@@ -8,14 +8,14 @@ import trio
 from msgspec.structs import replace
 
 from meshd import startup
-from meshd.endpoints import adopt
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts import ownaddress
+from meshd.core.node.sync_status import ALONE_S
+from meshd.core.plan.objects import PeerDevice
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.endpoints import adopt
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.hosts import ownaddress
+from meshd.features.networks import networks
 from meshd.model import HostFacts, Item, Kind, Version, text_ip
-from meshd.networks import networks
-from meshd.node.sync_status import ALONE_S
-from meshd.plan.objects import PeerDevice
-from meshd.state.networks.request import NetworkRequest
 from tests.support.server import PEER, Server
 from tests.support.world import attach
 

@@ -5,16 +5,16 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts.ringkeys import RingFile
+from meshd.core.plan.changes import ops
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.networks.networks import create_network
 from meshd.model import Address, HostFacts, MemberFacts
-from meshd.networks.networks import create_network
-from meshd.plan.changes import ops
-from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.reconcile import Reconciler
-from meshd.state.networks.request import NetworkRequest
-from meshd.storage.bootcopy import replay
-from meshd.storage.journal import Journal
+from meshd.system.agent.diskwriter import DiskWriter
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.journal import Journal
 from tests.fake_kernel import FakeKernel, refused
 from tests.support.cluster import build_cluster
 from tests.support.kernel import NoTunnels

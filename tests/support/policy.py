@@ -4,16 +4,16 @@ import ipaddress
 
 import msgspec
 
+from meshd.core.plan import names
+from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.store import Change
+from meshd.features.policy import records
+from meshd.features.policy.decide import decide
+from meshd.features.policy.peers import address_peer, endpoint_peer
+from meshd.features.policy.rules import Served
+from meshd.features.policy.selectors import parse_selector
+from meshd.features.policy.tables import PolicyTables
 from meshd.model import Attachment, Endpoint, Isolation, Network, Rule, Subnet
-from meshd.plan import names
-from meshd.policy import records
-from meshd.policy.decide import decide
-from meshd.policy.peers import address_peer, endpoint_peer
-from meshd.policy.rules import Served
-from meshd.policy.selectors import parse_selector
-from meshd.policy.tables import PolicyTables
-from meshd.state.endpoints import EndpointIndex
-from meshd.state.store import Change
 
 ME, OTHER, NET = b"m" * 16, b"o" * 16, b"n" * 16
 NETWORK = Network("blue", "overlay", (Subnet("10.7.0.0/16", "10.7.0.1"), Subnet("fd07::/64", "fd07::1")))

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import pytest
 
-from meshd.kernel.namespace import Namespace
+from meshd.core.plan import names
+from meshd.features.policy.connections import Connections
+from meshd.features.policy.deniedsets import DENIED_SETS, parse_denied
 from meshd.model import text_mac
-from meshd.plan import names
-from meshd.policy.connections import Connections
-from meshd.policy.deniedsets import DENIED_SETS, parse_denied
+from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
 from tests.support.safety import promise
 

@@ -4,9 +4,9 @@ import base64
 
 from msgspec.structs import replace
 
+from meshd.core.state.capabilities import SUPPORTED
+from meshd.features.policy import scenes
 from meshd.model import Rank
-from meshd.policy import scenes
-from meshd.state.capabilities import SUPPORTED
 from tests.support.api_site import Site
 from tests.support.attaching import ask, made
 from tests.support.lan import FakeLan

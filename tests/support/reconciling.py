@@ -3,13 +3,13 @@
 import trio
 import trio.testing
 
-from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.netlink.watch import KernelEvent
-from meshd.plan import names
-from meshd.plan.changes.rowevents import EntryEvent
-from meshd.plan.desired import desired
-from meshd.plan.objects import Chain, NeighKey
-from meshd.runtime.reconcile import Reconciler
+from meshd.core.plan import names
+from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import Chain, NeighKey
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.netlink.watch import KernelEvent
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
 from tests.support.kernel import NoTunnels

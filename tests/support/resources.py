@@ -5,8 +5,8 @@ import re
 import subprocess
 
 from meshctl.lab import wires
-from meshd.plan import names
-from meshd.plan.inventory import Space, is_claimed, priority
+from meshd.core.plan import names
+from meshd.core.plan.inventory import Space, is_claimed, priority
 
 WHOLE = 0xFFFF_FFFF
 NOT_MESHDS = {

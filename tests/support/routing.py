@@ -1,7 +1,7 @@
 """Writes route sets into a real kernel, as the reconciler does."""
 
-from meshd.plan.narrowroutes import NarrowRoutes
-from meshd.runtime.routing import RouteKeeper
+from meshd.core.plan.narrowroutes import NarrowRoutes
+from meshd.system.agent.routing import RouteKeeper
 
 
 def write_routes(keeper: RouteKeeper, *sets, cluster="0" * 8, deletions=True):

@@ -10,11 +10,11 @@ import trio
 import trio.testing
 
 from meshd import config, startup
-from meshd.hosts import ownaddress
-from meshd.kernel.host.underlay import Underlay
+from meshd.core.wire import keys
+from meshd.features.hosts import ownaddress
 from meshd.model import Address, Item, Kind, MemberFacts, Version
-from meshd.runtime.watchdog import Watchdog
-from meshd.wire import keys
+from meshd.system.agent.watchdog import Watchdog
+from meshd.system.kernel.host.underlay import Underlay
 from tests.support.cluster import with_features
 from tests.support.machine import Machine
 

@@ -6,17 +6,17 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.hosts.ringkeys import RingFile
+from meshd.core.state.store import Store
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.features.hosts.ringkeys import RingFile
 from meshd.model import (
     Address,
     HostFacts,
     MemberFacts,
     Subnet,
 )
-from meshd.runtime.diskwriter import DiskWriter
-from meshd.state.store import Store
-from meshd.storage.journal import Journal
-from meshd.wire.keys import Keyring, RingKey
+from meshd.system.agent.diskwriter import DiskWriter
+from meshd.system.storage.journal import Journal
 from tests.support.cluster import build_cluster
 from tests.support.kernel import FakeKernel, FakeReconciler
 

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from meshd.endpoints.interface import PlumbShape
-from meshd.endpoints.steps import NamespaceState, steps_for
+from meshd.features.endpoints.interface import PlumbShape
+from meshd.features.endpoints.steps import NamespaceState, steps_for
 
 
 def steps_answer(plumb, state):

@@ -1,7 +1,7 @@
 """The identities and keyring of two hosts that talk over streams."""
 
-from meshd.runtime.streams import Streams
-from meshd.wire.keys import Keyring, RingKey
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.system.agent.streams import Streams
 
 RING = Keyring((RingKey(1, b"k" * 32),))
 A, B = b"a" * 16, b"b" * 16

@@ -5,11 +5,11 @@ from ipaddress import ip_address
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose.ping import ping
-from meshd.diagnose.requests import PingRequest, TraceRequest
-from meshd.hosts import queries
+from meshd.features.diagnose.ping import ping
+from meshd.features.diagnose.requests import PingRequest, TraceRequest
+from meshd.features.hosts import queries
 from meshd.model import Endpoint
-from tests.unit.diagnose.asking import Tcp, connected, trace
+from tests.unit.features.diagnose.asking import Tcp, connected, trace
 
 
 class Site:

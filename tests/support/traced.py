@@ -2,13 +2,13 @@
 
 import trio
 
-from meshd.diagnose.evidence import Question
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.networks.networks import create_network
-from meshd.state.networks.request import NetworkRequest
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.diagnose.evidence import Question
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks.networks import create_network
 from tests.support.cluster import BOOT
 from tests.support.world import attach
-from tests.unit.diagnose.asking import connected, ends
+from tests.unit.features.diagnose.asking import connected, ends
 
 WATCH = "0123abcd"
 

@@ -2,14 +2,14 @@
 
 import trio
 
-from meshd.addresses.answers import grant_or_refuse
-from meshd.addresses.confirmations import Confirmations
-from meshd.endpoints.propagation import Propagation
-from meshd.hosts import queries
+from meshd.core.state.addresses.confirm import exempt_hosts
+from meshd.features.addresses.answers import grant_or_refuse
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.endpoints.propagation import Propagation
+from meshd.features.hosts import queries
+from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAsk
 from meshd.model import FIRST_LOCAL_KIND, Kind
-from meshd.networks.grant_requests import GrantRequests
-from meshd.state.addresses.confirm import exempt_hosts
 
 
 class Unplugged:

@@ -1,8 +1,8 @@
 """A fake WireGuard device and a sample tunnel."""
 
+from meshd.core.plan import tunnel
+from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelState
 from meshd.model import HostFacts
-from meshd.plan import tunnel
-from meshd.plan.tunnel import ROUTES, PeerState, TunnelState
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"

@@ -6,9 +6,9 @@ import threading
 
 import msgspec
 
-from meshd.kubernetes import protocol
-from meshd.kubernetes.protocol import Answer, Contact, FromDaemon, Hello, Track, Update
-from meshd.kubernetes.rules import Rules
+from meshd.runtimes.kubernetes import protocol
+from meshd.runtimes.kubernetes.protocol import Answer, Contact, FromDaemon, Hello, Track, Update
+from meshd.runtimes.kubernetes.rules import Rules
 
 
 class FakeWatcher:

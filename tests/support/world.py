@@ -19,17 +19,17 @@ import trio
 from msgspec.structs import replace
 
 from meshd import __version__
-from meshd.endpoints.attach import attach as attach_checked
-from meshd.endpoints.request import check
+from meshd.core.state.capabilities import SUPPORTED
+from meshd.core.state.store import Store
+from meshd.core.swim.members import State
+from meshd.core.wire.hostkeys import public_key
+from meshd.core.wire.proofs import Signer
 from meshd.errors import Unavailable
-from meshd.hosts.ringkeys import RingFile
+from meshd.features.endpoints.attach import attach as attach_checked
+from meshd.features.endpoints.request import check
+from meshd.features.hosts.ringkeys import RingFile
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
-from meshd.runtime.cluster import Cluster
-from meshd.state.capabilities import SUPPORTED
-from meshd.state.store import Store
-from meshd.swim.members import State
-from meshd.wire.hostkeys import public_key
-from meshd.wire.proofs import Signer
+from meshd.system.agent.cluster import Cluster
 from tests.support.cluster import build_cluster
 from tests.support.kernel import FakeKernel, FakeReconciler
 from tests.support.transport import FakeReach, InstantAsks, InstantConfirmations, InstantStreams
@@ -87,10 +87,10 @@ class MemoryRingFile(RingFile):
 
 
 FAKES = {
-    "meshd.features.GrantRequests": InstantAsks,
-    "meshd.addresses.feature.Confirmations": InstantConfirmations,
-    "meshd.endpoints.feature.Propagation": FakeReach,
-    "meshd.hosts.feature.RingFile": MemoryRingFile,
+    "meshd.assembly.GrantRequests": InstantAsks,
+    "meshd.features.addresses.feature.Confirmations": InstantConfirmations,
+    "meshd.features.endpoints.feature.Propagation": FakeReach,
+    "meshd.features.hosts.feature.RingFile": MemoryRingFile,
 }
 """The classes that would need the network or the disk, where the features create them."""
 

@@ -9,8 +9,8 @@ import pytest
 from meshd import config
 from meshd.__main__ import main
 from meshd.config import Settings, own_name, parse, seeds_family
+from meshd.core.plan import claims
 from meshd.errors import ConfigError
-from meshd.plan import claims
 from meshd.seed import FORM
 from tests.lab.labtools import long_except
 

@@ -14,32 +14,32 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshd import daemon, startup
-from meshd.addresses.confirmations import Confirmations
 from meshd.api.server import ApiServer
-from meshd.bridges import ports
-from meshd.bridges.keeper import PortKeeper
-from meshd.cni.server import DeferredCni
-from meshd.dns.server import Resolver
-from meshd.docker import binding
-from meshd.docker.containernames import ContainerNames
+from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError, Unavailable
-from meshd.hosts.checksums import Offload
-from meshd.hosts.narrowpaths import NarrowPaths
-from meshd.hosts.own_record import OwnRecord
-from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.seeds import Seeds
-from meshd.http.activation import PassedSockets
-from meshd.kernel.netlink.watch import KernelEvent
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.bridges import ports
+from meshd.features.bridges.keeper import PortKeeper
+from meshd.features.dns.server import Resolver
+from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.narrowpaths import NarrowPaths
+from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.seeds import Seeds
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
-from meshd.plan.host.forwarding import Forwarding
-from meshd.runtime import notify
-from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.gossip import Gossip
-from meshd.runtime.reconcile import Reconciler
-from meshd.runtime.streams import Streams
+from meshd.runtimes.cni.server import DeferredCni
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.containernames import ContainerNames
 from meshd.startup import Daemon
-from meshd.state.store import Change
-from meshd.storage import identity
+from meshd.system.agent import notify
+from meshd.system.agent.diskwriter import DiskWriter
+from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.streams import Streams
+from meshd.system.http.activation import PassedSockets
+from meshd.system.kernel.netlink.watch import KernelEvent
+from meshd.system.storage import identity
 from tests.support.cluster import with_features
 from tests.support.server import THERE, member, passes, server
 from tests.unit.steps import Steps, raising
@@ -332,7 +332,7 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
     async def at_once(read, source):
         return read(source)
 
-    monkeypatch.setattr("meshd.hosts.reload.in_thread", at_once)
+    monkeypatch.setattr("meshd.features.hosts.reload.in_thread", at_once)
     async with process.running() as cluster:
         server.source.write_text(f"{server.source.read_text()}failed_rows_age_h = {value}")
         before = time.monotonic_ns() // 1000

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from meshd.config import Settings
-from meshd.state.networks.request import OPTIONS
+from meshd.core.state.networks.request import OPTIONS
 from tests.offered import lists
 from tests.offered.commands import understood
 

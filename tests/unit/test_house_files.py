@@ -18,7 +18,7 @@ import pytest
 from meshctl.main import COMMANDS
 from meshd.__main__ import EXIT_LEFT
 from meshd.config import Settings, parse
-from meshd.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 
 ROOT = Path(__file__).parents[2]
 CONFIG = ROOT / "configs" / "meshd.toml"
@@ -242,11 +242,11 @@ def test_the_daemon_runs_no_program_but_nft_and_its_own_helpers() -> None:
         if RUNS_PROGRAMS.search(path.read_text())
     }
     assert running == {
-        "meshd/kernel/firewall/nfttool.py",
-        "meshd/acceleration/helper.py",
-        "meshd/acceleration/request.py",
-        "meshd/docker/networksync.py",
-        "meshd/docker/synccommand.py",
+        "meshd/system/kernel/firewall/nfttool.py",
+        "meshd/features/acceleration/helper.py",
+        "meshd/features/acceleration/request.py",
+        "meshd/runtimes/docker/networksync.py",
+        "meshd/runtimes/docker/synccommand.py",
     }
 
 
@@ -290,28 +290,20 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     assert targets <= set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
 
 
-ENGINEERS = (
-    "ARCHITECTURE.md",
-    "docs/internals/addresses.md",
-    "docs/internals/dataplane.md",
-    "docs/internals/keys.md",
-)
+ENGINEERS = ("ARCHITECTURE.md", "CONTRIBUTING.md", *(each for each in DOCUMENTS if "/internals/" in each))
 NAMED = re.compile(r"`([\w/.-]+\.py)`(?: \(`(\w+)`)?")
 """A file, and perhaps what of it is meant."""
 
 
 @pytest.mark.parametrize("document", ENGINEERS)
 def test_what_a_page_for_engineers_names_is_there(document: str) -> None:
-    named = NAMED.findall((ROOT / document).read_text())
-    assert len(named) > 5
-    folder = ROOT
-    for name, symbol in named:
-        there = [path for path in (ROOT / name, ROOT / "meshd" / name, folder / name) if path.is_file()]
-        assert there, name
-        folder = there[0].parent
-        assert not symbol or re.search(
-            rf"(?m)^ *(async def |def |class )?{symbol}\b", there[0].read_text()
-        ), f"{symbol} in {name}"
+    sources = [path for top in ("meshd", "cli", "tests", "systemd") for path in (ROOT / top).rglob("*.py")]
+    for name, symbol in NAMED.findall((ROOT / document).read_text()):
+        texts = [path.read_text() for path in sources if str(path).endswith(f"/{name}")]
+        assert texts, name
+        assert re.search(rf"(?m)^ *(async def |def |class )?{symbol}\b", "".join(texts)), (
+            f"{symbol} in {name}"
+        )
 
 
 def test_the_map_has_every_room() -> None:

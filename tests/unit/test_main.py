@@ -7,11 +7,12 @@ import sys
 
 import pytest
 
-from meshd import __version__, codecopy, daemon
+from meshd import __version__, daemon
 from meshd.__main__ import main
-from meshd.docker import namesender
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.storage import files
+from meshd.runtimes.docker import namesender
+from meshd.system.process import codecopy
+from meshd.system.storage import files
 from tests.unit.steps import raising
 
 

@@ -8,14 +8,14 @@ from meshctl.errors import WrongUsage
 from meshctl.listing import LABELS, Column, Listing
 from meshctl.params import DURATION
 from meshd import config
-from meshd.cni import config as cni
+from meshd.core.plan import portranges
+from meshd.core.state.networks import docker
+from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import MeshdError
-from meshd.plan import portranges
-from meshd.policy import selectors
-from meshd.policy.apply import document
-from meshd.services import checkinput, checkspec, labelspec, spec
-from meshd.state.networks import docker
-from meshd.state.networks.request import NetworkRequest
+from meshd.features.policy import selectors
+from meshd.features.policy.apply import document
+from meshd.features.services import checkinput, checkspec, labelspec, spec
+from meshd.runtimes.cni import config as cni
 
 WEB = spec.Settings(("80:80/tcp",), (), (), "", affinity=False)
 

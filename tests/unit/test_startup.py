@@ -13,24 +13,24 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from meshd import __version__, startup
+from meshd.core.node import Node, Trust
+from meshd.core.node.sync_status import ALONE_S
+from meshd.core.plan import names
+from meshd.core.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
+from meshd.core.plan.objects import Chain
+from meshd.core.state import capabilities
+from meshd.core.wire import hostkeys, keys
+from meshd.core.wire.proofs import Signer
 from meshd.errors import Expelled, StateError
-from meshd.hosts import duplicate_id
-from meshd.hosts.seeds import Seeds
-from meshd.hosts.views import seeds
-from meshd.kernel.firewall.openings import Edit
-from meshd.kernel.netlink.watch import KernelEvent
+from meshd.features.hosts import duplicate_id
+from meshd.features.hosts.seeds import Seeds
+from meshd.features.hosts.views import seeds
 from meshd.messages import Query
 from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
-from meshd.node import Node, Trust
-from meshd.node.sync_status import ALONE_S
-from meshd.plan import names
-from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
-from meshd.plan.objects import Chain
-from meshd.runtime.streams import FAILURES
-from meshd.state import capabilities
-from meshd.storage import identity
-from meshd.wire import hostkeys, keys
-from meshd.wire.proofs import Signer
+from meshd.system.agent.streams import FAILURES
+from meshd.system.kernel.firewall.openings import Edit
+from meshd.system.kernel.netlink.watch import KernelEvent
+from meshd.system.storage import identity
 from tests.support.machine import blue_with_web
 from tests.support.server import HERE, PEER, RING, THERE, Server, gossip_port, member, open_in, passes, server
 from tests.support.tunnels import WANT, FakeWireguard
@@ -308,7 +308,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
 async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_another_was_meant(
     server, tmp_path_factory, mock_clock, monkeypatch
 ):
-    monkeypatch.setattr("meshd.runtime.streams.REFUSED_PAUSES_S", (0,))
+    monkeypatch.setattr("meshd.system.agent.streams.REFUSED_PAUSES_S", (0,))
     other = Server(tmp_path_factory.mktemp("host"))
     other.address = THERE
     async with server.started() as here, other.started() as there, trio.open_nursery() as nursery:

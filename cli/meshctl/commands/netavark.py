@@ -26,7 +26,7 @@ from meshctl.output import Invocation
 
 API_VERSION = "1.0.0"
 CNI_VERSION = "1.0.0"
-SETTINGS = "meshd/netavark"  # the CNI configuration key for netavark's settings (see meshd/cni/config.py)
+SETTINGS = "meshd/netavark"  # netavark's key in the CNI configuration (meshd/runtimes/cni/config.py)
 CONTAINER_OPTIONS = ("allow", "metric")  # valid KEYs in `podman run --network NAME:KEY=VALUE`
 LABEL = "label."  # the prefix of the options that set a label
 

@@ -1,7 +1,7 @@
 """Configures an endpoint's interface inside its namespace, which the daemon never enters.
 
-The daemon builds the netlink messages (meshd/endpoints/steps.py), and meshcni/plugin.py sends them. Each
-message is idempotent, so repeating an interrupted attach completes it.
+The daemon builds the netlink messages (meshd/features/endpoints/steps.py), and meshcni/plugin.py sends them.
+Each message is idempotent, so repeating an interrupted attach completes it.
 """
 
 import socket
@@ -90,7 +90,7 @@ def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> l
             raise
         # The package was upgraded, but the old daemon still runs and lacks this API route. Build the netlink
         # messages here instead. The import is slow, so it is done only in this case.
-        from meshd.endpoints.steps import steps_from_json
+        from meshd.features.endpoints.steps import steps_from_json
 
         steps = steps_from_json(endpoint["plumb"], state)
     return [(step["kind"].encode(), bytes.fromhex(step["data"])) for step in steps]

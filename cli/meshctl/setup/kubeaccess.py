@@ -153,7 +153,7 @@ def check(access: Access) -> None:
 
 
 def store(access: Access, folder: Path) -> None:
-    """Write the files that the watcher reads (meshd/kubewatch/program.py). Raises Failed."""
+    """Write the files that the watcher reads (meshd/runtimes/kubewatch/program.py). Raises Failed."""
     try:
         group = grp.getgrnam(GROUP).gr_gid
     except KeyError:

@@ -49,7 +49,7 @@ class Token(NamedTuple):
 
     @property
     def cluster_secret(self) -> str:
-        """The cluster's permanent secret: ``secret``, or else derived from ``key`` (meshd/wire/keys.py)."""
+        """The cluster's permanent secret: ``secret``, or derived from ``key`` (meshd/core/wire/keys.py)."""
         extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 

@@ -1,7 +1,8 @@
 """The root process that holds the clients' namespaces, which the daemon has no privilege to create.
 
-It stores nothing. The daemon sends it the list of clients every few seconds (meshd/clients/helper.py). The
-clients stay connected while the daemon is down, and are disconnected if this process ends.
+It stores nothing. The daemon sends it the list of clients every few seconds
+(meshd/features/clients/helper.py). The clients stay connected while the daemon is down, and are disconnected
+if this process ends.
 """
 
 import fcntl

@@ -19,7 +19,7 @@ from meshctl.namespaces.interface import configure
 from meshctl.wgclients import wgquick
 from meshctl.wgclients.device import Device, call
 
-IFNAME = "meshd-client"  # the endpoint's interface (meshd/state/attachments.py)
+IFNAME = "meshd-client"  # the endpoint's interface (meshd/core/state/attachments.py)
 NAME_SERVERS = {"ip": "169.254.53.53", "ip6": "fd53::53"}
 TO_CLIENT = 1  # the packet mark, and the routing table, of packets for the client
 OWN = 1  # the conntrack mark of connections that the namespace itself opens, such as `meshctl trace`'s probes
@@ -38,7 +38,7 @@ SYSCTLS = {
 
 
 class Settings(NamedTuple):
-    """What the daemon says about a client (meshd/clients/helper.py)."""
+    """What the daemon says about a client (meshd/features/clients/helper.py)."""
 
     private_key: str
     public_key: str

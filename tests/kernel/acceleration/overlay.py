@@ -13,18 +13,18 @@ from pathlib import Path
 
 import pytest
 
-from meshd.acceleration import filters, loader
-from meshd.acceleration.libbpf import Unsupported
-from meshd.acceleration.maps import Address, Location, Maps, Underlay
-from meshd.kernel.firewall import conntrack
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
+from meshd.core.plan import names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.claims import SAMPLED_PRIORITY
+from meshd.core.plan.desired import desired
+from meshd.core.plan.view import View
+from meshd.features.acceleration import filters, loader
+from meshd.features.acceleration.libbpf import Unsupported
+from meshd.features.acceleration.maps import Address, Location, Maps, Underlay
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
-from meshd.plan import names
-from meshd.plan.changes.diff import diff
-from meshd.plan.claims import SAMPLED_PRIORITY
-from meshd.plan.desired import desired
-from meshd.plan.view import View
+from meshd.system.kernel.firewall import conntrack
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.kernel.onehost import MARK, NETWORK, VNI, WAIT_S, end, ip

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from meshd.acceleration import filters, libbpf, loader
-from meshd.acceleration.filters import Seen
-from meshd.acceleration.libbpf import Unsupported
-from meshd.acceleration.maps import Address, Location
+from meshd.core.plan import barrier
+from meshd.core.plan.claims import ACCELERATION_PREFERENCE
 from meshd.errors import KernelError
-from meshd.kernel.firewall import tcfilters
-from meshd.kernel.netlink.netlink import Netlink
-from meshd.plan import barrier
-from meshd.plan.claims import ACCELERATION_PREFERENCE
+from meshd.features.acceleration import filters, libbpf, loader
+from meshd.features.acceleration.filters import Seen
+from meshd.features.acceleration.libbpf import Unsupported
+from meshd.features.acceleration.maps import Address, Location
+from meshd.system.kernel.firewall import tcfilters
+from meshd.system.kernel.netlink.netlink import Netlink
 from tests.kernel.acceleration.crafted import waiting
 from tests.kernel.acceleration.overlay import PORT, VXLAN_PORT, load
 from tests.kernel.iproute2 import ip_batch
@@ -173,10 +173,10 @@ def test_an_endpoint_that_does_not_fit_is_refused_whole(maps):
 
 _UNPRIVILEGED = """
 import json, socket, sys
-from meshd.acceleration import filters, loader
-from meshd.acceleration.libbpf import Unsupported
-from meshd.acceleration.maps import Address, Location, Maps, Underlay
-from meshd.kernel.netlink.netlink import Netlink
+from meshd.features.acceleration import filters, loader
+from meshd.features.acceleration.libbpf import Unsupported
+from meshd.features.acceleration.maps import Address, Location, Maps, Underlay
+from meshd.system.kernel.netlink.netlink import Netlink
 
 maps, device = Maps(json.loads(sys.argv[1])), socket.if_nametoindex("dev0")
 filters.attach(Netlink(), device, maps.program("port"), 4789)

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from meshd.acceleration import loader
+from meshd.features.acceleration import loader
 from tests import bpf_object
 
 

@@ -8,10 +8,10 @@ from socket import SOCK_DGRAM, SOCK_STREAM
 
 import pytest
 
-from meshd.acceleration import underlay
-from meshd.acceleration.maps import Address, Underlay
-from meshd.plan import names
-from meshd.policy.tracking import BRIEF_S
+from meshd.core.plan import names
+from meshd.features.acceleration import underlay
+from meshd.features.acceleration.maps import Address, Underlay
+from meshd.features.policy.tracking import BRIEF_S
 from tests.kernel import handmade
 from tests.kernel.acceleration import crafted
 from tests.kernel.acceleration.crafted import Tap

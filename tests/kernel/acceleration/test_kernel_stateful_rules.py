@@ -2,10 +2,10 @@
 
 import pytest
 
-from meshd.acceleration import firewalls, rules
-from meshd.kernel.firewall import foreign
-from meshd.kernel.host import brnetfilter
-from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.features.acceleration import firewalls, rules
+from meshd.system.kernel.firewall import foreign
+from meshd.system.kernel.host import brnetfilter
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.acceleration.overlay import sysctl
 from tests.kernel.onehost import ip
 

@@ -17,8 +17,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshcni import plugin
-from meshd.cni import records
-from meshd.kernel.devices import inside
+from meshd.runtimes.cni import records
+from meshd.system.kernel.devices import inside
 from tests.kernel.conftest import Netns
 
 V4, V6, GATEWAY = (ipaddress.ip_address(ip).packed for ip in ("10.1.0.2", "fd00::2", "10.1.0.1"))

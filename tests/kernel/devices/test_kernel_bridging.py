@@ -10,15 +10,15 @@ import threading
 
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import PutLink
+from meshd.core.plan.host.bridges import Move, lan_link
+from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import KernelError
-from meshd.kernel.devices import configuration
-from meshd.kernel.devices.configuration import Device
-from meshd.kernel.namespace import Namespace
 from meshd.model import Bridge
-from meshd.plan import names
-from meshd.plan.changes.ops import PutLink
-from meshd.plan.host.bridges import Move, lan_link
-from meshd.plan.host.ownaddress import AddressCriteria
+from meshd.system.kernel.devices import configuration
+from meshd.system.kernel.devices.configuration import Device
+from meshd.system.kernel.namespace import Namespace
 from tests.lab.labtools import long_except
 
 MARK, BRIDGE_ID = "0badcafe", bytes(range(16))

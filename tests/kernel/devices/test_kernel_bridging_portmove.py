@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from meshd import config
-from meshd.kernel.devices import bridging, configuration, portmove
-from meshd.plan.host.bridges import DeviceConfiguration, Move, Nic
+from meshd.core.plan.host.bridges import DeviceConfiguration, Move, Nic
+from meshd.system.kernel.devices import bridging, configuration, portmove
 from tests.kernel.inplace import (
     DELADDR,
     DELROUTE,

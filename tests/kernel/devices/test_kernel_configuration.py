@@ -6,9 +6,9 @@ import struct
 
 import pytest
 
-from meshd.kernel.devices import configuration
-from meshd.kernel.devices.configuration import ConfigItem, Device
-from meshd.kernel.netlink import frames
+from meshd.system.kernel.devices import configuration
+from meshd.system.kernel.devices.configuration import ConfigItem, Device
+from meshd.system.kernel.netlink import frames
 from tests.kernel.inplace import (
     GETADDR,
     GETNEIGH,

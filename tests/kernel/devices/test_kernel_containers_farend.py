@@ -6,9 +6,9 @@ import threading
 import pytest
 from msgspec.structs import astuple
 
-from meshd.kernel.devices import peer_device
-from meshd.kernel.devices.containers import ContainerDevices
-from meshd.plan import names
+from meshd.core.plan import names
+from meshd.system.kernel.devices import peer_device
+from meshd.system.kernel.devices.containers import ContainerDevices
 from tests.kernel.inplace import DELLINK, GETLINK, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK
 

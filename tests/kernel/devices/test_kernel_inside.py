@@ -7,12 +7,12 @@ import struct
 
 import pytest
 
-from meshd.kernel.devices import inside, linkdump, shaping
-from meshd.kernel.devices.inside import ContainerState, Default, Route
-from meshd.kernel.netlink import frames
-from meshd.kernel.rows import addresses, hostroutes
+from meshd.core.plan.source_routing import Rule, Way, source_routes
 from meshd.model import Endpoint, Network, Subnet
-from meshd.plan.source_routing import Rule, Way, source_routes
+from meshd.system.kernel.devices import inside, linkdump, shaping
+from meshd.system.kernel.devices.inside import ContainerState, Default, Route
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.rows import addresses, hostroutes
 from tests.kernel.inplace import NEWLINK, kind_of, nic
 from tests.kernel.layout import ip
 

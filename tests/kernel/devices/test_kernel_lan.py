@@ -7,15 +7,15 @@ import time
 
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.ops import DelLink, DelRoute, PutAddr, PutLink, PutRoute, RemakeLink, RenameLink
+from meshd.core.plan.objects import Addr, Dump, Kernel, Link, Route, container_device
 from meshd.errors import KernelError, Unavailable
-from meshd.kernel.devices.lan import ContainerDevice
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.rows import rows
-from meshd.plan import names
-from meshd.plan.changes.diff import diff
-from meshd.plan.changes.findings import findings
-from meshd.plan.changes.ops import DelLink, DelRoute, PutAddr, PutLink, PutRoute, RemakeLink, RenameLink
-from meshd.plan.objects import Addr, Dump, Kernel, Link, Route, container_device
+from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.rows import rows
 from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
 

@@ -4,14 +4,14 @@ import errno
 
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.plan.host.parents import Parent
 from meshd.errors import Unavailable
-from meshd.kernel.devices import lanlinks
-from meshd.kernel.devices.containers import ContainerDevices
-from meshd.kernel.devices.lan import ContainerDevice, Lan
-from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL
-from meshd.kernel.rows import addresses
-from meshd.plan import names
-from meshd.plan.host.parents import Parent
+from meshd.system.kernel.devices import lanlinks
+from meshd.system.kernel.devices.containers import ContainerDevices
+from meshd.system.kernel.devices.lan import ContainerDevice, Lan
+from meshd.system.kernel.devices.linkwrite import NO_LINK_LOCAL
+from meshd.system.kernel.rows import addresses
 from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 

@@ -8,10 +8,10 @@ import pytest
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from meshd.kernel.devices import lanlinks, linkdump, linkwrite
-from meshd.kernel.host import conflict
-from meshd.plan.desired import VXLAN_PORT
-from meshd.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.desired import VXLAN_PORT
+from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite
+from meshd.system.kernel.host import conflict
 
 MAC = bytes.fromhex("02aabbccddee")
 NEW = 0x1 | 0x400 | 0x200  # request, create, excl

@@ -11,14 +11,14 @@ import msgspec
 import pytest
 
 from meshd.config import NETLINK_BATCH
+from meshd.core.plan import names
+from meshd.core.plan.changes.devices import why_recreate
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
+from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
 from meshd.errors import KernelError
-from meshd.kernel.devices.linkdump import RTM_NEWLINK
-from meshd.kernel.namespace import Namespace
-from meshd.plan import names
-from meshd.plan.changes.devices import why_recreate
-from meshd.plan.changes.diff import diff
-from meshd.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
-from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
+from meshd.system.kernel.devices.linkdump import RTM_NEWLINK
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,

@@ -7,14 +7,14 @@ import struct
 import pytest
 from msgspec.structs import replace
 
-from meshd.kernel.devices import linkdump, linkwrite, vxlans
-from meshd.kernel.devices import links as module
-from meshd.kernel.devices.containers import ContainerDevices
-from meshd.kernel.devices.links import Links, PeerSpec
-from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan import names
-from meshd.plan.objects import Link, Port, Vxlan
+from meshd.core.plan import names
+from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.system.kernel.devices import linkdump, linkwrite, vxlans
+from meshd.system.kernel.devices import links as module
+from meshd.system.kernel.devices.containers import ContainerDevices
+from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, kind_of, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 
@@ -215,7 +215,7 @@ def test_a_send_holds_as_many_whole_devices_as_fit(here, links, monkeypatch, lim
 def test_devices_are_deleted_in_groups_and_each_change_is_noted_as_ours(here, links, monkeypatch):
     monkeypatch.setattr(module, "LINKS_DELETED_TOGETHER", 2)
     monkeypatch.setattr(secrets, "randbits", lambda _: 0)  # group 0 has all other devices
-    monkeypatch.setattr("meshd.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
+    monkeypatch.setattr("meshd.system.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     links.ensure(bridges(6))
     assert here.own_events.take_device("mo0", *bridges(1))
     here.link.sent.clear()

@@ -4,8 +4,8 @@ import contextlib
 import errno
 import subprocess
 
-from meshd.kernel.devices import linkdump, supported
-from meshd.kernel.netlink.netlink import Netlink
+from meshd.system.kernel.devices import linkdump, supported
+from meshd.system.kernel.netlink.netlink import Netlink
 from tests.kernel.inplace import NEWLINK
 
 

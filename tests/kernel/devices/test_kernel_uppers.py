@@ -6,11 +6,11 @@ from contextlib import closing
 
 import pytest
 
+from meshd.core.plan.host.parents import Upper
 from meshd.errors import Conflict, KernelError
-from meshd.kernel.devices import nsids
-from meshd.kernel.devices.lan import ContainerDevice
-from meshd.kernel.namespace import Namespace
-from meshd.plan.host.parents import Upper
+from meshd.system.kernel.devices import nsids
+from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 
 pytestmark = pytest.mark.guest

@@ -6,11 +6,11 @@ import socket
 
 import pytest
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan import barrier
-from meshd.plan.marks import JUDGED_IN, JUDGED_OUT
-from meshd.plan.objects import Link
-from meshd.plan.rulesets import Ruleset
+from meshd.core.plan import barrier
+from meshd.core.plan.marks import JUDGED_IN, JUDGED_OUT
+from meshd.core.plan.objects import Link
+from meshd.core.plan.rulesets import Ruleset
+from meshd.system.kernel.namespace import Namespace
 from tests.support.safety import promise
 
 BRIDGE, PORT, OTHER = "mo00000001", "mh00000001", "mh00000002"

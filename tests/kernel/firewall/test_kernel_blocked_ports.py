@@ -4,11 +4,11 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from meshd.kernel.host import uplinks
-from meshd.kernel.host.uplinks import Uplink
-from meshd.kernel.namespace import Namespace
-from meshd.services.ports import blocked
-from meshd.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.ports import blocked
+from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.system.kernel.host import uplinks
+from meshd.system.kernel.host.uplinks import Uplink
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 
 PUBLISHED = Flow(TrafficKind.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshd.diagnose import collisions
-from meshd.plan import marks
+from meshd.core.plan import marks
+from meshd.features.diagnose import collisions
 
 
 def nft(rule, family="inet"):

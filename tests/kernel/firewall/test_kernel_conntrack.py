@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.plan import elements
-from meshd.plan.changes.stale_flows import FlowChanges, Published, after_element_changes
+from meshd.core.plan import elements
+from meshd.core.plan.changes.stale_flows import FlowChanges, Published, after_element_changes
+from meshd.system.kernel.firewall.conntrack import Conntrack
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
 from tests.lab.labtools import long_except
@@ -82,7 +82,7 @@ class Site:
 @pytest.fixture(params=["one dump", "filtered"])
 def site(make_netns, request, monkeypatch):
     if request.param == "filtered":
-        monkeypatch.setattr("meshd.kernel.firewall.conntrack.CONNTRACK_ALL_MAX", 0)
+        monkeypatch.setattr("meshd.system.kernel.firewall.conntrack.CONNTRACK_ALL_MAX", 0)
     made = Site(make_netns)
     yield made
     made.conntrack.close()

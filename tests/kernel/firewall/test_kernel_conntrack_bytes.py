@@ -6,10 +6,10 @@ import struct
 
 import pytest
 
+from meshd.core.plan.changes.stale_flows import FlowChanges, Published
 from meshd.errors import KernelError
-from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.netlink.frames import attribute, nested, request
-from meshd.plan.changes.stale_flows import FlowChanges, Published
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.netlink.frames import attribute, nested, request
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
 
@@ -163,5 +163,5 @@ def test_a_socket_that_cannot_be_opened_is_a_kernel_error(monkeypatch):
 
 def test_a_buffer_without_the_bytes_in_question_is_not_taken_apart(link, monkeypatch):
     link.got, link.listed = counted(1), [TO_OLD]
-    monkeypatch.delattr("meshd.kernel.netlink.frames.split")
+    monkeypatch.delattr("meshd.system.kernel.netlink.frames.split")
     assert forget(GIVEN_UP) == 0

@@ -7,12 +7,12 @@ import socket
 import handmade as frames
 import pytest
 
-from meshd.plan import names
-from meshd.plan.changes.diff import diff
-from meshd.plan.changes.ops import DelFdb
-from meshd.plan.desired import desired
-from meshd.plan.firewall import link_local
-from meshd.plan.objects import FdbKey
+from meshd.core.plan import names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.ops import DelFdb
+from meshd.core.plan.desired import desired
+from meshd.core.plan.firewall import link_local
+from meshd.core.plan.objects import FdbKey
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket
 from tests.support.safety import promise

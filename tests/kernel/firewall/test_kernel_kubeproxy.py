@@ -5,10 +5,10 @@ from ipaddress import ip_address
 
 import pytest
 
-from meshd.diagnose import kubernetes
+from meshd.core.state.kubeservices import IPVS_DEVICE, Forward
 from meshd.errors import KernelError
-from meshd.kernel.firewall import kubeproxy
-from meshd.state.kubeservices import IPVS_DEVICE, Forward
+from meshd.features.diagnose import kubernetes
+from meshd.system.kernel.firewall import kubeproxy
 
 TCP, UDP, SCTP = 6, 17, 132
 # The addresses end in 1 for the Service, 2 for one without backends, 3 for the node, 4 for the client, and

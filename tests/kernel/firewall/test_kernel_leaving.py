@@ -11,8 +11,8 @@ from pathlib import Path
 import handmade as frames
 import pytest
 
-from meshd.plan.changes.diff import diff
-from meshd.plan.desired import desired
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.desired import desired
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
 from tests.support.safety import promise

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.kernel.firewall import legacy
-from meshd.plan.host import remedies
+from meshd.core.plan.host import remedies
+from meshd.system.kernel.firewall import legacy
 from tests.kernel.scripted import raising
 
 V4, V6 = "iptables-legacy", "ip6tables-legacy"

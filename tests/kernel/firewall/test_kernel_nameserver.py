@@ -5,11 +5,11 @@ from contextlib import closing, nullcontext
 
 import pytest
 
-from meshd.dns.redirect import Redirect
+from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.errors import KernelError
-from meshd.kernel.firewall.redirected import Flows, send_unreachable
-from meshd.kernel.namespace import Namespace
-from meshd.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.features.dns.redirect import Redirect
+from meshd.system.kernel.firewall.redirected import Flows, send_unreachable
+from meshd.system.kernel.namespace import Namespace
 
 SITE = "192.0.2.53"
 
@@ -121,7 +121,7 @@ def test_where_an_operator_has_to_allow_queries_they_go_to_the_sites_resolvers_u
 def test_where_nothing_changed_nothing_is_asked_again(host, monkeypatch):
     netns, kernel = host
     netns.call(kernel.names.open)
-    monkeypatch.setattr("meshd.kernel.firewall.nfttool.run", None)
+    monkeypatch.setattr("meshd.system.kernel.firewall.nfttool.run", None)
     netns.call(kernel.names.open)
 
 

@@ -8,15 +8,15 @@ import time
 
 import pytest
 
+from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
+from meshd.core.plan.elements import declarations, element
+from meshd.core.plan.firewall import member_elements, render, script
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nftelements, nfttool, packetwatch
-from meshd.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
-from meshd.plan.elements import declarations, element
-from meshd.plan.firewall import member_elements, render, script
+from meshd.system.kernel.firewall import nftelements, nfttool, packetwatch
+from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal, several_buffers
 from tests.lab.labtools import long_except
 
@@ -473,7 +473,7 @@ def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(
 def test_elements_beyond_one_transaction_are_each_written_once(host, monkeypatch):
     puts = member_elements([THIRD]) | {PORT: bytes(8)}
     host.call(host.firewall.set, SMALL, ELEMENTS)
-    for module in ("meshd.config", "meshd.kernel.firewall.nftsocket"):
+    for module in ("meshd.config", "meshd.system.kernel.firewall.nftsocket"):
         monkeypatch.setattr(f"{module}.NETLINK_BATCH_BYTES", 10)
     monkeypatch.setattr(nfttool, "run", None)
     host.call(host.firewall.change, puts, MEMBERS)

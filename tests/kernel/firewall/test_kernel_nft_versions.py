@@ -4,23 +4,23 @@ import itertools
 
 import pytest
 
-from meshd.dns.redirect import Redirect
+from meshd.core.plan import clamp
+from meshd.core.plan.elements import FIELDS, SETS, Element, encode
+from meshd.core.plan.firewall import render
+from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.feeds.guard import Guard
-from meshd.kernel.firewall import nftelements
-from meshd.kernel.firewall.nft import UNKNOWN, Firewall
-from meshd.kernel.firewall.rulesets import RulesetTables
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kubernetes.tables import PodTables
-from meshd.monitor import frames
-from meshd.plan import clamp
-from meshd.plan.elements import FIELDS, SETS, Element, encode
-from meshd.plan.firewall import render
-from meshd.plan.rulesets import Ruleset
-from meshd.policy import chains
-from meshd.services import rules
-from meshd.services.ports import hostaccess
-from meshd.services.ports.rules import Tables
+from meshd.features.dns.redirect import Redirect
+from meshd.features.feeds.guard import Guard
+from meshd.features.monitor import frames
+from meshd.features.policy import chains
+from meshd.features.services import rules
+from meshd.features.services.ports import hostaccess
+from meshd.features.services.ports.rules import Tables
+from meshd.runtimes.kubernetes.tables import PodTables
+from meshd.system.kernel.firewall import nftelements
+from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.firewall.rulesets import RulesetTables
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.lab.labtools import long_except
 from tests.support import nfts
 from tests.support.policy import Model

@@ -1,7 +1,7 @@
 """Elements of sets as messages."""
 
-from meshd.kernel.firewall import nftelements
-from meshd.plan.elements import data, element
+from meshd.core.plan.elements import data, element
+from meshd.system.kernel.firewall import nftelements
 
 ELEMENTS = {
     element("everywhere4", b"\6", n.to_bytes(2)): data("everywhere4", n.to_bytes(4), b"\0P")

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nfttool
-from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.netlink.own_events import OwnEvents
 
 
 @pytest.fixture

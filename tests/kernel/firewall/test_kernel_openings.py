@@ -10,12 +10,12 @@ import time
 
 import pytest
 
+from meshd.core.plan.marks import OWN
+from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nfttool
-from meshd.kernel.firewall.openings import Edit
-from meshd.kernel.namespace import Namespace
-from meshd.plan.marks import OWN
-from meshd.plan.objects import Chain
+from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.firewall.openings import Edit
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
 from tests.support.safety import promise

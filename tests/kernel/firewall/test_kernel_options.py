@@ -5,18 +5,18 @@ from contextlib import closing
 
 import pytest
 
+from meshd.core.plan import clamp
+from meshd.core.plan.firewall import render
+from meshd.core.plan.kerneloptions import OPTIONS, MissingOptionError, trial
+from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nftoptions, nfttool
-from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.host.sysctls import TCP_TIMEOUTS_S
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan import clamp
-from meshd.plan.firewall import render
-from meshd.plan.kerneloptions import OPTIONS, MissingOptionError, trial
-from meshd.plan.rulesets import Ruleset
-from meshd.policy import chains
-from meshd.services import rules
-from meshd.services.ports.rules import Tables
+from meshd.features.policy import chains
+from meshd.features.services import rules
+from meshd.features.services.ports.rules import Tables
+from meshd.system.kernel.firewall import nftoptions, nfttool
+from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.host.sysctls import TCP_TIMEOUTS_S
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.support import nfts
 
 RELEASES = [nfts.INSTALLED, *(pytest.param(each, marks=nfts.DOWNLOADS) for each in nfts.NEWER)]

@@ -6,10 +6,10 @@ from ipaddress import ip_address
 
 import pytest
 
-from meshd.dns.redirect import Redirect
-from meshd.kernel.firewall.redirected import Flows, send_unreachable
-from meshd.kernel.namespace import Namespace
-from meshd.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.features.dns.redirect import Redirect
+from meshd.system.kernel.firewall.redirected import Flows, send_unreachable
+from meshd.system.kernel.namespace import Namespace
 
 VETH = "mh00000001"
 SITES, OWN, OTHER = ("192.0.2.53", "2001:db8::53"), ("10.1.0.2", "fd01::2"), ("172.18.0.2", "fd02::2")

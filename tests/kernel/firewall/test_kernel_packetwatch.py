@@ -9,9 +9,9 @@ import handmade as frames
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import packetwatch
-from meshd.kernel.firewall.packetwatch import FlowTrace
-from meshd.kernel.namespace import Namespace
+from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall.packetwatch import FlowTrace
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.onehost import WAIT_S, packet_socket
 from tests.kernel.scripted import netlink_sockets, no_sockets
 

@@ -4,16 +4,16 @@ from contextlib import suppress
 
 import pytest
 
+from meshd.core.plan import linklocal, marks
+from meshd.core.plan.elements import FIELDS, SETS, data, element
+from meshd.core.plan.firewall import render
+from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nfttool
-from meshd.kernel.firewall.nft import UNKNOWN, Firewall
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan import linklocal, marks
-from meshd.plan.elements import FIELDS, SETS, data, element
-from meshd.plan.firewall import render
-from meshd.plan.rulesets import Ruleset
-from meshd.policy import chains
-from meshd.policy.needs import reduced_forms
+from meshd.features.policy import chains
+from meshd.features.policy.needs import reduced_forms
+from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.netlink.own_events import OwnEvents
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 

@@ -4,10 +4,10 @@ import socket
 
 import pytest
 
+from meshd.core.plan import firewall, names, tunnel
+from meshd.core.plan.topology import Topology
+from meshd.features.relays.rules import RelayRules
 from meshd.model import text_ip
-from meshd.plan import firewall, names, tunnel
-from meshd.plan.topology import Topology
-from meshd.relays.rules import RelayRules
 from tests.support.safety import promise
 
 RELAY, ONE, TWO = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16

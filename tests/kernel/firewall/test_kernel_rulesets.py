@@ -5,11 +5,11 @@ import random
 
 import pytest
 
+from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.rulesets import Expiring, Ruleset
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nfttool
-from meshd.kernel.namespace import Namespace
-from meshd.plan.elements import SetSpec
-from meshd.plan.rulesets import Expiring, Ruleset
+from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.namespace import Namespace
 
 SETS = {
     "ports": SetSpec("bridge", ("ifname",)),

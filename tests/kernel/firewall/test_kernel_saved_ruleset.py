@@ -3,11 +3,11 @@ to print a rule, so `make test-platforms` also runs these tests with a newer one
 
 import pytest
 
-from meshd.kernel.firewall import packetwatch
-from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan.elements import FIELDS, PREFIX, SETS, data, element
-from meshd.plan.firewall import render
+from meshd.core.plan.elements import FIELDS, PREFIX, SETS, data, element
+from meshd.core.plan.firewall import render
+from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.netlink.own_events import OwnEvents
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 

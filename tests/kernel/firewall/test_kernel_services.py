@@ -15,27 +15,27 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.hosts.pathlimits import PathLimits
-from meshd.kernel.devices.links import PeerSpec
-from meshd.kernel.firewall import nflog
-from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.namespace import Namespace
+from meshd.core.plan import desired, names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.stale_flows import FlowChanges
+from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.objects import Kernel, Link
+from meshd.core.plan.served import Served
+from meshd.core.plan.view import View
+from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.pathcheck import limit_of
+from meshd.features.hosts.pathlimits import PathLimits
+from meshd.features.monitor import frames
+from meshd.features.services.balancer import Balancer
+from meshd.features.services.liveness import Liveness, probe_frame
+from meshd.features.services.ports.rules import HALF_CLOSED_S, Tables
+from meshd.features.services.resets import ResetConnections
+from meshd.features.services.table import ServiceTable
 from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Service, Subnet
-from meshd.monitor import frames
-from meshd.plan import desired, names
-from meshd.plan.changes.diff import diff
-from meshd.plan.changes.stale_flows import FlowChanges
-from meshd.plan.claims import NAME_TABLE
-from meshd.plan.objects import Kernel, Link
-from meshd.plan.served import Served
-from meshd.plan.view import View
-from meshd.services.balancer import Balancer
-from meshd.services.liveness import Liveness, probe_frame
-from meshd.services.ports.rules import HALF_CLOSED_S, Tables
-from meshd.services.resets import ResetConnections
-from meshd.services.table import ServiceTable
-from meshd.state.endpoints import EndpointIndex
-from meshd.state.pathcheck import limit_of
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.firewall import nflog
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.namespace import Namespace
 from tests.lab.labtools import long_except
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes

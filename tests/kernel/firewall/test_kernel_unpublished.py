@@ -6,14 +6,14 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshd.kernel.firewall.nft import UNKNOWN, Firewall
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.own_events import OwnEvents
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import DelElement, SetFirewall
+from meshd.core.plan.elements import element
+from meshd.core.plan.firewall import published_elements, render
 from meshd.model import Endpoint
-from meshd.plan import names
-from meshd.plan.changes.ops import DelElement, SetFirewall
-from meshd.plan.elements import element
-from meshd.plan.firewall import published_elements, render
+from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.diagnose import inside
-from meshd.diagnose.inside import Inquiry
+from meshd.features.diagnose import inside
+from meshd.features.diagnose.inside import Inquiry
 
 ADDRESS = "127.0.0.1"
 

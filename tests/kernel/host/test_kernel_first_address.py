@@ -5,9 +5,9 @@ import pytest
 
 from meshctl.errors import Failed
 from meshctl.setup import ownaddress
+from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import ConfigError
-from meshd.kernel.namespace import Namespace
-from meshd.plan.host.ownaddress import AddressCriteria
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import MARK
 
 CARDS = """

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.namespace import Namespace
+from meshd.core.plan import marks, names
+from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.objects import Route
+from meshd.core.plan.tunnel import LOCAL_TABLE
 from meshd.model import ID_BYTES
-from meshd.plan import marks, names
-from meshd.plan.claims import NAME_TABLE
-from meshd.plan.objects import Route
-from meshd.plan.tunnel import LOCAL_TABLE
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ip
 from tests.support.routing import write_limits
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.host.forwarding import read_forwarding
-from meshd.kernel.namespace import Namespace
-from meshd.plan.host.forwarding import Device, Forwarding, advice
+from meshd.core.plan.host.forwarding import Device, Forwarding, advice
+from meshd.system.kernel.host.forwarding import read_forwarding
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ALIAS
 from tests.kernel.scripted import several_buffers
 from tests.support.alarms import texts_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.kernel.host import offload
+from meshd.system.kernel.host import offload
 
 
 @pytest.fixture

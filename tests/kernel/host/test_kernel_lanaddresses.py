@@ -7,10 +7,10 @@ from ipaddress import ip_address
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.kernel.host.lanaddresses import LanAddresses
-from meshd.kernel.netlink.netlink import Netlink
-from meshd.lanaddress import rules
-from meshd.plan import elements
+from meshd.core.plan import elements
+from meshd.features.lanaddress import rules
+from meshd.system.kernel.host.lanaddresses import LanAddresses
+from meshd.system.kernel.netlink.netlink import Netlink
 from tests.support import nfts
 
 MACS = ("02:00:00:00:00:01", "02:00:00:00:00:02")

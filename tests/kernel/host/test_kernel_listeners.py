@@ -4,7 +4,7 @@ import itertools
 import socket
 from contextlib import ExitStack
 
-from meshd.kernel.host import sockets
+from meshd.system.kernel.host import sockets
 
 
 def test_proc_shows_the_same_listeners_as_sock_diag(netns):

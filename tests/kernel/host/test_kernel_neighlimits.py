@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.host import neighlimits
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import frames
+from meshd.system.kernel.host import neighlimits
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import frames
 
 
 @pytest.mark.parametrize(("family", "tree"), [(socket.AF_INET, "ipv4"), (socket.AF_INET6, "ipv6")])

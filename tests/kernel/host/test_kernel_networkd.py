@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.bridges import managers as files
-from meshd.plan.host import managers
-from meshd.plan.host.bridges import Nic
+from meshd.core.plan.host import managers
+from meshd.core.plan.host.bridges import Nic
+from meshd.features.bridges import managers as files
 from tests.kernel.iproute2 import ip_batch
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -12,12 +12,12 @@ import types
 import pytest
 import trio
 
-from meshd.hosts.checksums import OFFLOAD_PORT, is_answered
-from meshd.kernel.devices import linkdump
-from meshd.kernel.host import offload as module
-from meshd.kernel.host.offload import CHECKSUMS, Device
-from meshd.kernel.namespace import Namespace
-from meshd.plan.host.ownaddress import AddressCriteria
+from meshd.core.plan.host.ownaddress import AddressCriteria
+from meshd.features.hosts.checksums import OFFLOAD_PORT, is_answered
+from meshd.system.kernel.devices import linkdump
+from meshd.system.kernel.host import offload as module
+from meshd.system.kernel.host.offload import CHECKSUMS, Device
+from meshd.system.kernel.namespace import Namespace
 from tests.ethtool import ETHTOOL_STXCSUM, switch
 from tests.kernel.iproute2 import ip_batch
 

@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from meshd.kernel.host.sockets import Listener, listeners
+from meshd.system.kernel.host.sockets import Listener, listeners
 from tests.kernel.inplace import refusal
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import several_buffers

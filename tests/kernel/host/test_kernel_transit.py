@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan.host.forwarding import advice
+from meshd.core.plan.host.forwarding import advice
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
 

@@ -5,13 +5,13 @@ import time
 
 import pytest
 
+from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import ConfigError
-from meshd.kernel.host.underlay import read_underlay, source_towards
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import netlink
-from meshd.kernel.rows import addresses
 from meshd.model import Address
-from meshd.plan.host.ownaddress import AddressCriteria
+from meshd.system.kernel.host.underlay import read_underlay, source_towards
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.rows import addresses
 from tests.kernel.inplace import nic
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import ALIAS, MARK, ip

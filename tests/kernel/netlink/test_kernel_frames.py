@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from meshd.kernel.netlink import frames
+from meshd.system.kernel.netlink import frames
 
 
 def head(size, kind):

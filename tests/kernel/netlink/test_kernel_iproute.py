@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import iproute
+from meshd.system.kernel.netlink import iproute
 from tests.kernel.iproute2 import ip_batch
 
 

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from meshd.kernel.netlink import mmsg
+from meshd.system.kernel.netlink import mmsg
 
 
 @pytest.fixture

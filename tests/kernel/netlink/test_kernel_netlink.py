@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from meshd.config import NETLINK_BATCH
+from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.errors import KernelError
-from meshd.kernel.devices import linkdump
-from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows import rows
-from meshd.plan.objects import FdbKey, FdbTarget
+from meshd.system.kernel.devices import linkdump
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.rows import rows
 from tests.kernel.iproute2 import ip_batch
 
 

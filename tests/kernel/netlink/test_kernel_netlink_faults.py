@@ -8,8 +8,8 @@ import struct
 import pytest
 
 from meshd import config
-from meshd.kernel.apply import PACKED_ROWS, RUN_ROWS
-from meshd.kernel.netlink import frames, netlink
+from meshd.system.kernel.apply import PACKED_ROWS, RUN_ROWS
+from meshd.system.kernel.netlink import frames, netlink
 from tests.kernel.inplace import refusal
 
 NOOP = frames.request(1, 0, b"")

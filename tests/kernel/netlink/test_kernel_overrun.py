@@ -6,13 +6,13 @@ import itertools
 import pytest
 import trio
 
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.watch import Overrun, Watch
-from meshd.plan import names
-from meshd.plan.desired import desired
-from meshd.plan.objects import Link
-from meshd.runtime.reconcile import Reconciler
-from meshd.runtime.reconcile.schedule import DUMP_AGAIN_S
+from meshd.core.plan import names
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import Link
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.reconcile.schedule import DUMP_AGAIN_S
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink.watch import Overrun, Watch
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
 from tests.support.kernel import NoTunnels

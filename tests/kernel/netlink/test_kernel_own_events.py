@@ -4,9 +4,9 @@ import types
 
 import pytest
 
-from meshd.kernel.netlink import own_events as module
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.plan.objects import Link
+from meshd.core.plan.objects import Link
+from meshd.system.kernel.netlink import own_events as module
+from meshd.system.kernel.netlink.own_events import OwnEvents
 
 MACS = [b"\x02\0\0\0" + n.to_bytes(2, "big") for n in range(6)]
 

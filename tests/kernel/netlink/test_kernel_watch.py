@@ -10,14 +10,8 @@ import pytest
 import trio
 
 from meshctl.lab.host import wait_for
-from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
-from meshd.kernel.rows import rows
-from meshd.model import text_ip
-from meshd.plan import names
-from meshd.plan.changes.ops import (
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import (
     DelAddr,
     DelElement,
     DelFdb,
@@ -30,9 +24,15 @@ from meshd.plan.changes.ops import (
     PutRoute,
     SetFirewall,
 )
-from meshd.plan.claims import ROUTE_PROTOCOL
-from meshd.plan.elements import element
-from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
+from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
+from meshd.model import text_ip
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
+from meshd.system.kernel.rows import rows
 from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
@@ -123,7 +123,7 @@ def test_what_is_told_of_a_grant_of_ours_is_not_read_before_the_grant_is_done(ho
     monkeypatch.setattr(
         Watch, "_read", lambda watch: read_at_work.append(own_events.is_applying) or read(watch)
     )
-    monkeypatch.setattr("meshd.kernel.netlink.watch.EVENT_GATHER_S", 0.2)
+    monkeypatch.setattr("meshd.system.kernel.netlink.watch.EVENT_GATHER_S", 0.2)
     monkeypatch.setattr(host.kernel._applier, "_apply", lambda *told: (apply(*told), time.sleep(0.05))[0])
     port = element("ports", b"mh00000099")
     assert observe(host, lambda: host.kernel.apply([PutElement(port, b"")])) == []
@@ -423,7 +423,7 @@ def test_devices_whose_events_were_lost_are_known_after_an_overrun(host):
 
 
 def test_of_rows_written_by_the_thousand_nothing_is_told_and_of_others_rows_after_them(host, monkeypatch):
-    monkeypatch.setattr("meshd.kernel.apply.FILLED_ROWS", 1000)
+    monkeypatch.setattr("meshd.system.kernel.apply.FILLED_ROWS", 1000)
     keys = [FdbKey(VXLAN, b"\x02\x0c" + n.to_bytes(4, "big"), "self") for n in range(1200)]
 
     def grant():

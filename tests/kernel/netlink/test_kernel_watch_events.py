@@ -9,12 +9,12 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.kernel.devices import linkwrite
-from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import OwnEvents
-from meshd.kernel.netlink.watch import KernelEvent, Overrun, Watch
-from meshd.plan.changes.rowevents import EntryEvent
-from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey
+from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.objects import FdbKey, FdbTarget, Link, NeighKey
+from meshd.system.kernel.devices import linkwrite
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.netlink.watch import KernelEvent, Overrun, Watch
 from tests.kernel.inplace import (
     DELADDR,
     DELLINK,
@@ -81,7 +81,7 @@ def own_events(here, monkeypatch):
         return function(*args)
 
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
-    monkeypatch.setattr("meshd.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
+    monkeypatch.setattr("meshd.system.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     here.ip(
         f"link add {BRIDGE} index 5 type bridge",
         f"link add {VXLAN} index 6 address {OWN_MAC.hex(':')} master {BRIDGE} type vxlan id 7 dstport 4789",
@@ -307,7 +307,7 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
 
 
 def test_events_are_gathered_once_and_only_while_we_change_something(watch, own_events, monkeypatch):
-    monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
+    monkeypatch.setattr("meshd.system.kernel.netlink.watch.EVENTS_PER_READ", 2)
     for own_events.is_applying, delay in ((False, 0), (True, 0.02), (True, 0.02)):
         announce(*[address()] * 5)
         assert [at for _, at in timed(watch)] == [delay] * 5
@@ -336,7 +336,7 @@ def test_after_a_loss_devices_are_read_anew_until_that_succeeds(here, sockets, w
 
 
 def test_events_from_before_a_loss_do_not_overwrite_the_devices_read_after_it(sockets, watch, monkeypatch):
-    monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
+    monkeypatch.setattr("meshd.system.kernel.netlink.watch.EVENTS_PER_READ", 2)
     sockets.script.append(OSError(errno.ENOBUFS, ""))
     told(watch, address(), link("former", index=5))
     assert told(watch, address()) == [KernelEvent("address", 5, BRIDGE)]

@@ -4,12 +4,12 @@ import subprocess
 
 import pytest
 
-from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, PeerPod, Policy, Port, Rule, Update
-from meshd.kubernetes.rules import Remote, Rules
-from meshd.kubernetes.tables import Interface, PodTables
-from meshd.plan import firewall
-from meshd.plan.rulesets import Ruleset
-from meshd.policy import chains, kubeproxy
+from meshd.core.plan import firewall
+from meshd.core.plan.rulesets import Ruleset
+from meshd.features.policy import chains, kubeproxy
+from meshd.runtimes.kubernetes.protocol import ANYWHERE, Block, LocalPod, PeerPod, Policy, Port, Rule, Update
+from meshd.runtimes.kubernetes.rules import Remote, Rules
+from meshd.runtimes.kubernetes.tables import Interface, PodTables
 
 
 @pytest.mark.guest

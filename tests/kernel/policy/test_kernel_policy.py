@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from meshd.plan.claims import HEALTH_CHECK_PRIORITY
-from meshd.policy.records import Policies
+from meshd.core.plan.claims import HEALTH_CHECK_PRIORITY
+from meshd.features.policy.records import Policies
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, id_of, port
 from tests.support.policy_bridge import (
     ADDRESSES,

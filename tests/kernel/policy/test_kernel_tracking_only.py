@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from meshd.kernel.firewall import nflog
-from meshd.plan import names
-from meshd.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
-from meshd.plan.served import SERVICES_MAC
-from meshd.policy import connections, trackingonly
-from meshd.policy.reusedports import LINGER_S
-from meshd.policy.tracking import FLOW_S, HALF_CLOSED_S
+from meshd.core.plan import names
+from meshd.core.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
+from meshd.core.plan.served import SERVICES_MAC
+from meshd.features.policy import connections, trackingonly
+from meshd.features.policy.reusedports import LINGER_S
+from meshd.features.policy.tracking import FLOW_S, HALF_CLOSED_S
+from meshd.system.kernel.firewall import nflog
 from tests.support.policy import Model, id_of, ips, port
 from tests.support.policy_bridge import Call, flow
 

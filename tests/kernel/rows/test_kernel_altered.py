@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan import names
-from meshd.plan.desired import desired
-from meshd.plan.objects import Link
-from meshd.runtime.reconcile import Reconciler
+from meshd.core.plan import names
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import Link
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import make_pair
 from tests.lab.labtools import long_except
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of

@@ -2,10 +2,10 @@
 
 import copy
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan.changes.findings import findings
-from meshd.plan.changes.ops import DelFdb, MoveFdb, PutFdb, PutNeigh
-from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget
+from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.ops import DelFdb, MoveFdb, PutFdb, PutNeigh
+from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import MARK, kernel, program
 
 ELSEWHERE = FdbTarget(dst=bytes([192, 0, 2, 99]))

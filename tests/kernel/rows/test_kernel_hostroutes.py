@@ -6,11 +6,11 @@ from socket import AF_INET, AF_INET6
 
 import pytest
 
+from meshd.core.plan.objects import Route
 from meshd.errors import KernelError
-from meshd.kernel.netlink.netlink import Netlink
-from meshd.kernel.rows import hostroutes
-from meshd.kernel.rows.hostroutes import RouteInfo
-from meshd.plan.objects import Route
+from meshd.system.kernel.netlink.netlink import Netlink
+from meshd.system.kernel.rows import hostroutes
+from meshd.system.kernel.rows.hostroutes import RouteInfo
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, refusal
 

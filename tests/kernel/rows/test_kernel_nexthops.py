@@ -6,8 +6,8 @@ import struct
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink.frames import attribute, request
-from meshd.kernel.rows import nexthops
+from meshd.system.kernel.netlink.frames import attribute, request
+from meshd.system.kernel.rows import nexthops
 from tests.kernel.scripted import Scripted, refusal
 
 

@@ -4,15 +4,15 @@ import errno
 
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.plan.objects import Addr
+from meshd.core.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, TableRoute
+from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.kernel.rows import subnetroutes
-from meshd.kernel.rows.routing import Routing
-from meshd.kernel.rows.rules import RTM_NEWRULE
-from meshd.plan import names
-from meshd.plan.objects import Addr
-from meshd.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, TableRoute
-from meshd.plan.rulesets import Ruleset
-from meshd.runtime.routing import RouteKeeper
+from meshd.system.agent.routing import RouteKeeper
+from meshd.system.kernel.rows import subnetroutes
+from meshd.system.kernel.rows.routing import Routing
+from meshd.system.kernel.rows.rules import RTM_NEWRULE
 from tests.kernel.inplace import DELROUTE, GETROUTE, here  # noqa: F401 - a fixture
 from tests.kernel.layout import ip
 from tests.support.routing import write_routes

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
-from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows import addresses, bulk, fdbdump, rows
-from meshd.plan.claims import ROUTE_PROTOCOL
-from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey
+from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.rows import addresses, bulk, fdbdump, rows
 
 MACS = st.binary(min_size=6, max_size=6)
 IPS = st.binary(min_size=4, max_size=4) | st.binary(min_size=16, max_size=16)

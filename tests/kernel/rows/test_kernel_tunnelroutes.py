@@ -4,13 +4,13 @@ from contextlib import closing
 
 import pytest
 
-from meshd.kernel.namespace import Namespace
-from meshd.plan import clamp
-from meshd.plan.claims import RECEIVED_TABLE
-from meshd.plan.firewall import render
-from meshd.plan.objects import Route
-from meshd.plan.tunnel import LOCAL_TABLE
-from meshd.state.pathcheck import Limit
+from meshd.core.plan import clamp
+from meshd.core.plan.claims import RECEIVED_TABLE
+from meshd.core.plan.firewall import render
+from meshd.core.plan.objects import Route
+from meshd.core.plan.tunnel import LOCAL_TABLE
+from meshd.core.state.pathcheck import Limit
+from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ip
 from tests.support.routing import write_limits, write_tunnel_mtus
 

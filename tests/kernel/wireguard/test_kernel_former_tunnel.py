@@ -2,12 +2,12 @@
 
 import pytest
 
-from meshd.kernel.netlink.netlink import Netlink
-from meshd.kernel.wireguard.tunnel import Wireguard
+from meshd.core.plan import names, tunnel
+from meshd.core.wire.hostkeys import public_key
 from meshd.model import HostFacts
-from meshd.plan import names, tunnel
-from meshd.runtime.tunnels import Tunnels
-from meshd.wire.hostkeys import public_key
+from meshd.system.agent.tunnels import Tunnels
+from meshd.system.kernel.netlink.netlink import Netlink
+from meshd.system.kernel.wireguard.tunnel import Wireguard
 
 pytestmark = [pytest.mark.long, pytest.mark.guest("wireguard")]
 

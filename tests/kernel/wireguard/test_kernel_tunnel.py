@@ -5,11 +5,21 @@ import errno
 
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.plan.tunnel import (
+    ROUTES,
+    RULE,
+    SINK,
+    WITHOUT_DEVICE,
+    Device,
+    Peer,
+    Steps,
+    Tunnel,
+    TunnelState,
+)
 from meshd.errors import KernelError
-from meshd.kernel.rows.rules import RTM_GETRULE
-from meshd.kernel.wireguard import tunnel
-from meshd.plan import names
-from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Steps, Tunnel, TunnelState
+from meshd.system.kernel.rows.rules import RTM_GETRULE
+from meshd.system.kernel.wireguard import tunnel
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, MARK, ip
 from tests.kernel.scripted import several_buffers

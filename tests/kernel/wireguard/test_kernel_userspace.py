@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.kernel.wireguard import userspace
-from meshd.plan.tunnel import Peer, PeerState
+from meshd.core.plan.tunnel import Peer, PeerState
+from meshd.system.kernel.wireguard import userspace
 from tests.kernel.inplace import refusal
 from tests.kernel.layout import ip
 

@@ -10,9 +10,9 @@ import pyroute2  # noqa: F401 - its parts import each other, and only this order
 from pyroute2.netlink import ctrlmsg
 from pyroute2.netlink.generic.wireguard import wgmsg
 
-from meshd.kernel.netlink import frames
-from meshd.kernel.wireguard import messages, userspace
-from meshd.plan.tunnel import Peer, PeerState
+from meshd.core.plan.tunnel import Peer, PeerState
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.wireguard import messages, userspace
 from tests.kernel.inplace import refusal
 
 FAMILY, NAME, SECRET = 0x1C, "mw01234567", bytes(range(32))

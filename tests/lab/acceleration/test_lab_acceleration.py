@@ -12,7 +12,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, START_S, wait_for
-from meshd.acceleration import rollback
+from meshd.features.acceleration import rollback
 from tests.lab.labtools import released_package
 from tests.support import advice
 from tests.support.acceleration import (

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.plan.names import NAME_PORT
+from meshd.core.plan.names import NAME_PORT
 from tests.lab import dnssite
 from tests.lab.advice.site import Site
 from tests.lab.advice.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run

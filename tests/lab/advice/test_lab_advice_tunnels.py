@@ -12,7 +12,7 @@ from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
-from meshd.plan.tunnel import SILENT_S
+from meshd.core.plan.tunnel import SILENT_S
 from tests.lab import nat, wireguard
 from tests.lab.labtools import Attached
 

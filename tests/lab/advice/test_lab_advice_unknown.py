@@ -7,8 +7,8 @@ from contextlib import contextmanager
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.monitor.frames import ETHER_TYPE
-from meshd.plan.marks import JUDGED_IN
+from meshd.core.plan.marks import JUDGED_IN
+from meshd.features.monitor.frames import ETHER_TYPE
 from tests.lab.advice.breakages import nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.advice.tracecases import NOTICED_S, run

@@ -1,7 +1,7 @@
 """The modules that a daemon loads on a host with one overlay network and an endpoint.
 
 Each costs every host about 30 kB and half a millisecond at start-up. Before you raise a number, consider
-loading the new code on demand (meshd/ondemand.py).
+loading the new code on demand (meshd/system/process/ondemand.py).
 """
 
 import re
@@ -9,12 +9,12 @@ import time
 from collections import Counter
 
 from meshctl.lab.daemon import Manager
-from meshd.housekeeping import HOUSEKEEPING_S
+from meshd.system.agent.housekeeping import HOUSEKEEPING_S
 
 OWN_MODULES_MAX = 613
 OTHER_MODULES_MAX = 360  # libraries and the standard library; the number varies with Python's version
 NEVER_LOADED = {"asyncio", "httpx", "prometheus_client", "pyroute2", "rich", "ssl"}
-UNUSED_FEATURES = ("meshd.clients", "meshd.lanaddress")  # only their feature.py is loaded
+UNUSED_FEATURES = ("meshd.features.clients", "meshd.features.lanaddress")  # only their feature.py is loaded
 
 
 def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_network):

@@ -17,10 +17,10 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import SETTLE_S, Host, wait_for
+from meshd.core.state.store import Store
 from meshd.model import FIRST_LOCAL_KIND, Item, Key, Kind, Opaque
-from meshd.state.store import Store
-from meshd.storage.bootcopy import replay
-from meshd.storage.journal import Journal
+from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.journal import Journal
 from tests.lab.labtools import Attach, NewNetwork
 
 pytestmark = pytest.mark.long
@@ -56,13 +56,13 @@ class Poke(msgspec.Struct, frozen=True, array_like=True, tag=99):
 
 MESSAGE_TYPES = (*MESSAGE_TYPES, Poke)
 """,
-    "state/networks/request.py": """
+    "core/state/networks/request.py": """
 _plan_network = plan_network
 
 def plan_network(*args, **named):
     return msgspec.structs.replace(_plan_network(*args, **named), note="new")
 """,
-    "endpoints/attach.py": """
+    "features/endpoints/attach.py": """
 import msgspec
 
 _build_old_records = _build_records
@@ -71,7 +71,7 @@ def _build_records(*args):
     new = _build_old_records(*args)
     return new._replace(endpoint=msgspec.structs.replace(new.endpoint, weight=5))
 """,
-    "hosts/ownaddress.py": """
+    "features/hosts/ownaddress.py": """
 _host_facts = host_facts
 
 def host_facts(*args):

@@ -14,7 +14,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host
 from meshctl.setup.files import toml
-from meshd.plan import names
+from meshd.core.plan import names
 
 FAILED, USAGE, UNREACHABLE = 1, 2, 3
 NOBODY = 65534

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.housekeeping import REST_AT_MOST_S
+from meshd.system.agent.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
 from tests.support.advice import NOTICED_S
 from tests.support.published import LAN_V4, asked, served

@@ -17,9 +17,9 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import Manager
 from meshctl.lab.host import wait_for
+from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.model import Address
-from meshd.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.runtime.sockets import bind
+from meshd.system.agent.sockets import bind
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, CLOSED6, FIRST, FIRST6, SECOND, ask, connect, look_up
 from tests.lab.labtools import released_package

@@ -22,7 +22,7 @@ def test_a_daemon_with_only_overlays_never_imports_pyroute2(lab2, attach, new_ne
     one.wait_rows(attach(two, network).mac)
     one.json("status")
     imported = [line for line in one.log.read_text().splitlines() if line.startswith("import time:")]
-    assert any(line.endswith("meshd.kernel.namespace") for line in imported)
+    assert any(line.endswith("meshd.system.kernel.namespace") for line in imported)
     assert [line for line in imported if "pyroute2" in line] == []
 
 

@@ -18,7 +18,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
-from meshd.plan import names
+from meshd.core.plan import names
 from tests.lab.labtools import Attached, no_ping_is_lost, nothing_is_deleted, undisturbed
 
 pytestmark = pytest.mark.long

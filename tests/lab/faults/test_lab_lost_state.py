@@ -13,8 +13,8 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from meshd.node.sync_status import ALONE_S
-from meshd.runtime.reconcile.schedule import DELETIONS_ASKED_S
+from meshd.core.node.sync_status import ALONE_S
+from meshd.system.agent.reconcile.schedule import DELETIONS_ASKED_S
 from tests.lab.labtools import (
     STATE_FILES,
     Attached,

@@ -14,7 +14,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
-from meshd.plan import names
+from meshd.core.plan import names
 from tests.lab import wireguard
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package

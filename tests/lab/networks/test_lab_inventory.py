@@ -1,9 +1,9 @@
-"""Hosts with many features in use have only the kernel resources that meshd/plan/inventory.py lists."""
+"""Hosts with many features in use have only the kernel resources that meshd/core/plan/inventory.py lists."""
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.plan import claims
-from meshd.plan.inventory import Space
+from meshd.core.plan import claims
+from meshd.core.plan.inventory import Space
 from tests.lab import podtools
 from tests.support.acceleration import accelerate
 from tests.support.advice import NOTICED_S, findings, run

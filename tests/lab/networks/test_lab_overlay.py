@@ -19,7 +19,7 @@ import meshd
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
-from meshd.monitor import frames
+from meshd.features.monitor import frames
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 from tests.support.safety import promise
@@ -104,7 +104,7 @@ def patient_host(lab3: Lab) -> Iterator[Host]:
         package = shutil.copytree(
             Path(meshd.__file__).parent, folder / "meshd", ignore=shutil.ignore_patterns("*.pyc.*")
         )
-        module = package / "endpoints" / "propagation.py"
+        module = package / "features/endpoints/propagation.py"
         source, changes = re.subn(r"(?m)^WAIT_S = \S+", "WAIT_S = 60.0", module.read_text())
         assert changes == 1
         module.write_text(source)

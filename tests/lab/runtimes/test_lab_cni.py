@@ -14,8 +14,8 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
-from meshd.cni.config import VERSIONS
-from meshd.cni.records import QUEUE
+from meshd.runtimes.cni.config import VERSIONS
+from meshd.runtimes.cni.records import QUEUE
 from tests.lab.cnitools import REFERENCE, CniError, Runtime
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 from tests.support.published import LAN_V4, V4, asked, served

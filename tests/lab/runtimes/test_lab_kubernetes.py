@@ -12,10 +12,10 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.housekeeping import REST_AT_MOST_S
-from meshd.kernel.host import brnetfilter
-from meshd.plan.claims import NAME_TABLE
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.system.agent.housekeeping import REST_AT_MOST_S
+from meshd.system.kernel.host import brnetfilter
 from tests.lab import dnssite
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import lose_state, released_package

@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from meshctl.lab import wires
-from meshd.kernel.host import brnetfilter
+from meshd.system.kernel.host import brnetfilter
 from tests.lab.podtools import NODE_PORT, PORT, QUIET_S, open_socket, passes, pod_network, settle
 from tests.support.safety import promise
 

@@ -14,12 +14,21 @@ import pytest
 from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.housekeeping import REST_AT_MOST_S
-from meshd.kernel.host import brnetfilter
-from meshd.kubernetes import saved
-from meshd.kubernetes.protocol import ANYWHERE, Block, LocalPod, NamedPort, PeerPod, Policy, Port, Rule
-from meshd.plan.firewall import link_local
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.firewall import link_local
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.runtimes.kubernetes import saved
+from meshd.runtimes.kubernetes.protocol import (
+    ANYWHERE,
+    Block,
+    LocalPod,
+    NamedPort,
+    PeerPod,
+    Policy,
+    Port,
+    Rule,
+)
+from meshd.system.agent.housekeeping import REST_AT_MOST_S
+from meshd.system.kernel.host import brnetfilter
 from tests.lab.cnitools import CniError, Runtime
 from tests.lab.labtools import long_except, lose_state, released_package
 from tests.lab.podtools import (

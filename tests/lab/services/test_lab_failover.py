@@ -8,7 +8,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.names import NAME_SERVERS
 from tests.lab import wireguard
 from tests.lab.advice.site import advised
 from tests.support.lab_services import PUBLISHED, site_in

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.plan.names import FEED_PORT, NAME_SERVERS
+from meshd.core.plan.names import FEED_PORT, NAME_SERVERS
 from tests.support.advice import Operator, ends, printed, run
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect

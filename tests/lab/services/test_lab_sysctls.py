@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.kernel.host.sysctls import TCP_TIMEOUTS_S
+from meshd.system.kernel.host.sysctls import TCP_TIMEOUTS_S
 from tests.support.sockets import Server, connect, exchange
 
 NOTICED_S = 75.0

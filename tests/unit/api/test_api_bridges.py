@@ -3,8 +3,8 @@
 import json
 
 from meshd.api.dispatch import Api
-from meshd.http.credentials import Access, Peer
-from meshd.http.exchange import Request
+from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.exchange import Request
 from tests.support.bridges import boottime, no_managers, site
 
 __all__ = ["boottime", "no_managers", "site"]

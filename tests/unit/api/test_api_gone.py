@@ -5,13 +5,13 @@ import json
 import pytest
 
 from meshd.api.dispatch import Api
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.http.credentials import Access, Peer
-from meshd.http.exchange import Request
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import attach
-from tests.unit.cni.cni_calls import Runtime
-from tests.unit.docker.dockerd import Engine, site
+from tests.unit.runtimes.cni.cni_calls import Runtime
+from tests.unit.runtimes.docker.dockerd import Engine, site
 
 
 async def by_http(engine: Engine, _tmp_path) -> None:

@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import trio.testing
 
-from meshd.http import server
-from meshd.http.exchange import Response
+from meshd.system.http import server
+from meshd.system.http.exchange import Response
 from tests.support.http_site import serving
 
 LONG = 2 << 20

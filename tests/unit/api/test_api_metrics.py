@@ -9,12 +9,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshd import __version__
 from meshd.alarms import AlarmKind
-from meshd.endpoints.request import AttachRequest, Netns
+from meshd.core.plan.objects import Finding
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks.networks import create_network
 from meshd.model import Rank
-from meshd.networks.networks import create_network
-from meshd.plan.objects import Finding
-from meshd.state.networks.request import NetworkRequest
-from meshd.wire.keys import Keyring, RingKey
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 

@@ -7,19 +7,19 @@ import msgspec
 import pytest
 
 from meshd.api import report
-from meshd.endpoints import routes as endpoint_routes
-from meshd.endpoints.request import AttachRequest, Netns
+from meshd.core.plan.objects import Finding
+from meshd.core.wire.keys import RingKey
 from meshd.errors import ConfigError, Conflict
-from meshd.hosts import routes as host_routes
-from meshd.http.credentials import Peer
-from meshd.http.errors import error_response
+from meshd.features.endpoints import routes as endpoint_routes
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.hosts import routes as host_routes
 from meshd.model import Bridge, BridgePort, Kind, Rank
-from meshd.plan.objects import Finding
-from meshd.wire.keys import RingKey
+from meshd.system.http.credentials import Peer
+from meshd.system.http.errors import error_response
 from tests.support.api_site import BLUE, WEB, Site
 from tests.support.cluster import BOOT
 from tests.support.world import attach
-from tests.unit.diagnose.asking import ranked
+from tests.unit.features.diagnose.asking import ranked
 
 
 def bridge(name, *ports):

@@ -7,19 +7,19 @@ import pytest
 
 from meshd import __version__, errors
 from meshd.api.dispatch import Api, find_route
-from meshd.endpoints.detach import detach
+from meshd.core.plan.objects import Finding
 from meshd.errors import Forbidden, MeshdError
-from meshd.hosts import routes as host_routes
-from meshd.hosts.leave import Farewell
-from meshd.hosts.reload import Changed, Reloaded
-from meshd.http import errors as api_errors
-from meshd.http.credentials import Access, Peer
-from meshd.http.errors import error_response
-from meshd.http.exchange import Request
-from meshd.kernel.host.offload import Device
+from meshd.features.endpoints.detach import detach
+from meshd.features.hosts import routes as host_routes
+from meshd.features.hosts.leave import Farewell
+from meshd.features.hosts.reload import Changed, Reloaded
+from meshd.features.networks.networks import ensure_default_bridge
 from meshd.model import Forgotten, Rank
-from meshd.networks.networks import ensure_default_bridge
-from meshd.plan.objects import Finding
+from meshd.system.http import errors as api_errors
+from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.errors import error_response
+from meshd.system.http.exchange import Request
+from meshd.system.kernel.host.offload import Device
 from tests.support.api_site import BLUE, GROUP, OWN, ROOT, WEB, Log, Site
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from meshd.api.server import open_api
-from meshd.docker.server import DockerServer
 from meshd.errors import Conflict
-from meshd.runtime.watchdog import Heartbeat
+from meshd.runtimes.docker.server import DockerServer
+from meshd.system.agent.watchdog import Heartbeat
 from tests.support.cluster import BOOT
 from tests.support.http_site import HEAD, LAST, Site, parse
 from tests.support.world import World
@@ -96,7 +96,7 @@ async def test_a_folder_of_dockers_that_is_roots_alone_is_told_of_and_ends_nothi
 
 
 async def test_dockers_socket_is_served_once_its_place_is_free_and_the_alarm_is_over(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.docker.server.RETRY_S", 0.01)
+    monkeypatch.setattr("meshd.runtimes.docker.server.RETRY_S", 0.01)
     told, over, place = [], trio.Event(), tmp_path / "meshd.sock"
 
     def troubled(why):

@@ -11,21 +11,21 @@ from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
 from meshd.api import status as api_status
-from meshd.bridges import views as bridge_views
-from meshd.bridges.bridges import BridgeState
-from meshd.bridges.ports import AddedPort
-from meshd.endpoints import interface, views
-from meshd.endpoints.request import AttachRequest, Netns
-from meshd.hosts import views as host_views
+from meshd.core.plan.host.bridges import Nic
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.wire.keys import cluster_secret
+from meshd.features.bridges import views as bridge_views
+from meshd.features.bridges.bridges import BridgeState
+from meshd.features.bridges.ports import AddedPort
+from meshd.features.endpoints import interface, views
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.hosts import views as host_views
+from meshd.features.networks import views as network_views
+from meshd.features.networks.networks import create_network
 from meshd.model import Bridge, Endpoint, Network, Rank, Subnet
-from meshd.networks import views as network_views
-from meshd.networks.networks import create_network
-from meshd.plan.host.bridges import Nic
-from meshd.state.networks.request import NetworkRequest
-from meshd.wire.keys import cluster_secret
 from tests.support.cluster import BOOT, RING
 from tests.support.world import World, attach
-from tests.unit.diagnose.asking import ranked
+from tests.unit.features.diagnose.asking import ranked
 
 
 def status_of(host):

@@ -9,16 +9,16 @@ import sys
 import tempfile
 from pathlib import Path
 
+from meshd.core.plan import names, tunnel
+from meshd.core.state.addresses import singles
+from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
+from meshd.core.state.store import Store
+from meshd.core.wire import hostkeys, key_exchange, keys, proofs, rolls
+from meshd.core.wire.codec import encode_item, encode_message
+from meshd.core.wire.header import Type
+from meshd.core.wire.key_exchange import Answer
 from meshd.model import NO_PARENT, Grant
-from meshd.plan import names, tunnel
-from meshd.state.addresses import singles
-from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
-from meshd.state.store import Store
-from meshd.storage.journal import Journal
-from meshd.wire import hostkeys, key_exchange, keys, proofs, rolls
-from meshd.wire.codec import encode_item, encode_message
-from meshd.wire.header import Type
-from meshd.wire.key_exchange import Answer
+from meshd.system.storage.journal import Journal
 from tests.unit.golden import material
 
 HERE = Path(__file__).parent

@@ -8,6 +8,9 @@ vector for it.
 
 import itertools
 
+from meshd.core.wire.key_exchange import KeyRequest, VersionedKey
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.core.wire.seal import Sealer
 from meshd.messages import (
     Ack,
     Announce,
@@ -87,9 +90,6 @@ from meshd.model import (
     Unchecked,
     Version,
 )
-from meshd.wire.key_exchange import KeyRequest, VersionedKey
-from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.seal import Sealer
 
 A, B, NET, END, SESSION = (bytes([n]) * 16 for n in (0xA0, 0xB0, 0xC0, 0xD0, 0xE0))
 DIGEST = bytes(range(16))

@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 import pytest
 
+from meshd.core.wire import key_exchange
+from meshd.core.wire.codec import decode_item, decode_messages, join
+from meshd.core.wire.opened import Data, Greeting
 from meshd.messages import MESSAGE_TYPES
 from meshd.model import DEAD_BODY, LIVE_BODY, Item, Key, Kind
-from meshd.storage.journal import Journal
-from meshd.wire import key_exchange
-from meshd.wire.codec import decode_item, decode_messages, join
-from meshd.wire.opened import Data, Greeting
+from meshd.system.storage.journal import Journal
 from tests.unit.golden import make, material
 
 FOLDERS = make.folders()

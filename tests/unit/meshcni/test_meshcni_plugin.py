@@ -19,11 +19,11 @@ import pytest
 from meshcni import plugin
 from meshctl import __version__
 from meshctl.commands.cni import build, put, source
-from meshd.cni import records as cnirecords
-from meshd.cni.config import VERSIONS
-from meshd.cni.records import QUEUE
-from meshd.http.errors import error_response
-from meshd.http.server import _BUSY, _raw_response, _reject
+from meshd.runtimes.cni import records as cnirecords
+from meshd.runtimes.cni.config import VERSIONS
+from meshd.runtimes.cni.records import QUEUE
+from meshd.system.http.errors import error_response
+from meshd.system.http.server import _BUSY, _raw_response, _reject
 
 SYSTEM_PYTHON = "/usr/bin/python3"
 

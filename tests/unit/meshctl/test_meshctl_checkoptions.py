@@ -6,7 +6,7 @@ import click
 import pytest
 
 from meshctl import checkoptions
-from meshd.services import checkspec
+from meshd.features.services import checkspec
 
 CHECKS = (
     "",

@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.namespaces import resolver
 from meshctl.namespaces.resolver import MESHD, RESOLV_CONF, reachable_resolv_conf
-from meshd.plan.names import NAME_SERVERS
+from meshd.core.plan.names import NAME_SERVERS
 
 STUB = "# managed\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch example.com\n"
 SITE = "nameserver 192.0.2.53\nnameserver 2001:db8::53\nsearch example.com\n"

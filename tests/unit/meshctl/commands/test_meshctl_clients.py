@@ -9,9 +9,9 @@ import subprocess
 import pytest
 
 from meshctl.wgclients import launch, router
-from meshd.plan.names import NAME_SERVERS
-from meshd.state.attachments import CLIENT_IFNAME
-from meshd.wire.hostkeys import public_key
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.wire.hostkeys import public_key
 
 SERVER_KEY = base64.b64encode(bytes(range(32))).decode()
 INJECTED = "\nPostUp = touch /tmp/injected"

@@ -10,7 +10,7 @@ from meshctl import __version__
 from meshctl.client import Client
 from meshctl.commands import netavark, podman
 from meshctl.errors import Failed
-from meshd.cni.config import NETAVARK
+from meshd.runtimes.cni.config import NETAVARK
 
 BLUE = {
     "name": "blue", "driver": "overlay", "subnets": ["10.1.0.0/24"], "gateways": ["10.1.0.1"], "internal": False,

@@ -8,10 +8,10 @@ import pytest
 from meshctl.setup import join
 from meshctl.setup.existing_config import read_existing
 from meshctl.setup.token import Token, decode, encode, new_key
-from meshd.hosts.admission_checks import read_token
-from meshd.storage import founding
-from meshd.storage.founding import Founding
-from meshd.wire.keys import cluster_secret, parse_keyring
+from meshd.core.wire.keys import cluster_secret, parse_keyring
+from meshd.features.hosts.admission_checks import read_token
+from meshd.system.storage import founding
+from meshd.system.storage.founding import Founding
 
 KEY = new_key(bytes(34))
 TOKEN = encode(Token(("192.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))

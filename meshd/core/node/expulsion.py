@@ -1,0 +1,138 @@
+"""The records of an expulsion, and the operator keys that verify them (docs/internals/keys.md)."""
+
+from collections.abc import Collection, Iterator, Sequence
+
+import msgspec
+
+from meshd.core.node.core import Node
+from meshd.core.swim.members import Member, State
+from meshd.core.wire import rolls
+from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.rolls import Keys
+from meshd.model import Forgotten, HostFacts, HostId, Item, Kind, Rank, RingKeyFacts, Roll, Version
+
+# The most former operator keys that a host keeps, which is all that HostFacts.former_operators can hold.
+FORMER_MAX = 16
+
+
+def remaining(node: Node) -> list[Member]:
+    """Return the hosts that have not left, and were not forgotten or expelled."""
+    present = (member for member in node.swim.members.values() if member.state != State.LEFT)
+    return [member for member in present if node.store.get(Kind.FORGOTTEN, member.id) is None]
+
+
+def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> list[Member]:
+    """Return the hosts that stay in the cluster after an expulsion, and so get the new ring key.
+
+    A failed host at the expelled host's address is excluded, as it may be an earlier installation of the same
+    machine. Behind NAT, many sites use the same private addresses, so the NIC must be the same too.
+    """
+    address = node.swim.members[expelled].address
+    return [
+        member
+        for member in remaining(node)
+        if member.id not in (expelled, *without)
+        and not (
+            member.state == State.FAILED and member.address == address and _may_be_one(node, member, expelled)
+        )
+    ]
+
+
+def _may_be_one(node: Node, member: Member, other: HostId) -> bool:
+    """Return whether two hosts with the same address may be the same machine."""
+    if not (member.facts.hidden or node.swim.members[other].facts.hidden):
+        return True
+    facts = (node.store.body(Kind.HOST, host) for host in (member.id, other))
+    return len({each.hardware for each in facts if isinstance(each, HostFacts) and each.hardware}) < 2
+
+
+def build_roll(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:
+    """Build the unsigned roll for an expulsion, or return None if the roll would not fit in a record."""
+    keys = {
+        member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled, without)
+    }
+    return node.authority.build_roll(expelled, keys, salt)
+
+
+def expulsion_number(node: Node, host: HostId) -> int:
+    """Return the serial number of a host's expulsion, or the next free number if it is not expelled yet."""
+    expelled = node.authority.expelled
+    if host in expelled:
+        return expelled[host].number
+    return 1 + max((body.number for body in expelled.values()), default=0)
+
+
+def records(
+    node: Node, host: HostId, serial: int, signature: bytes, roll: Roll | None, at_ms: int
+) -> list[Item]:
+    """Return the records that expel a host. The caller must rotate the ring key afterwards."""
+    member, by = node.swim.members[host], node.swim.members[node.me].facts.name
+    listing = [] if roll is None else [rolls.roll_item(roll, node.me)]
+    body = Forgotten(member.facts.name, by, at_ms, serial, signature, b"".join(item.id for item in listing))
+    before = node.store.get(Kind.FORGOTTEN, host)
+    again = before is not None and before.version.incarnation == serial
+    counter = max(at_ms, before.version.counter + 1) if before is not None and again else at_ms
+    expelled = Item(Kind.FORGOTTEN, host, Version(serial, counter, node.me), body)
+    return [*listing, expelled, member.item(Rank.LEFT)]
+
+
+def signed_by_operator(node: Node, cluster: bytes) -> Iterator[tuple[Item, bytes]]:
+    """Yield each expulsion and roll in force, with the text that the operator signs for it."""
+    for item in node.store.all(Kind.FORGOTTEN):
+        if item.id in node.authority.expelled and isinstance(item.body, Forgotten):
+            yield item, expulsion_text(cluster, item.id, item.body.number)
+    for item in node.store.all(Kind.ROLL):
+        if isinstance(item.body, Roll):
+            yield item, rolls.text(cluster, item.body.expelled, item.id)
+
+
+def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
+    """Return the next version of an expulsion or a roll, with another operator key's signature."""
+    body = item.body
+    if not isinstance(body, Forgotten | Roll):
+        raise TypeError("this is not a record that the operator signs")
+    incarnation = body.number if isinstance(body, Forgotten) else 0
+    version = Version(incarnation, max(now_ms, item.version.counter + 1), item.version.writer)
+    return Item(item.kind, item.id, version, msgspec.structs.replace(body, signature=signature))
+
+
+def former_operators(
+    node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
+) -> tuple[bytes, ...]:
+    """Return up to FORMER_MAX former operator keys to keep. Keys that signed stored records are preferred."""
+    keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
+    if len(keys) > FORMER_MAX:
+        keys.sort(key=lambda key: not _in_use(node, cluster, key))
+    return tuple(reversed(keys[:FORMER_MAX]))
+
+
+def still_needed(
+    node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes, since: float
+) -> tuple[bytes, ...]:
+    """Return the former operator keys that this host cannot drop yet.
+
+    All are kept until every member has sent a datagram after ``since`` and trusts the new key ``operator``.
+    Until then, a member may hold an expulsion that this host missed and that only a former key verifies.
+    """
+
+    def agrees(member: Member) -> bool:
+        facts = node.store.body(Kind.HOST, member.id)
+        trusts = isinstance(facts, HostFacts) and facts.operator == operator
+        return trusts and member.last_seen is not None and member.last_seen > since
+
+    if not former or not node.gate.current:
+        return tuple(former)
+    others = node.others()
+    if not all(map(agrees, others)) or (others and node.agreed_at <= since):
+        return tuple(former)
+    return tuple(key for key in former if _in_use(node, cluster, key))
+
+
+def _in_use(node: Node, cluster: bytes, key: bytes) -> bool:
+    """Return whether an operator key made the signature in a stored expulsion, roll or ring key record."""
+    texts = [(getattr(item.body, "signature", b""), text) for item, text in signed_by_operator(node, cluster)]
+    record = node.gate.record
+    if record is not None and isinstance(record.body, RingKeyFacts):
+        text = expulsion_text(cluster, record.body.expelled, record.version.incarnation)
+        texts.append((record.body.signature, text))
+    return any(verify_signature(key, signature, text) for signature, text in texts)

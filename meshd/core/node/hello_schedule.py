@@ -1,0 +1,107 @@
+"""Decides when, and to which addresses, this host sends a HELLO: the datagram that starts a handshake.
+
+Until some peer is alive, HELLOs go to the seeds (the configured addresses) and to all known members. After
+that they go only to the seeds that are not live members, since that is how two separate clusters merge. An
+unanswered HELLO is retried a few times.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from meshd.core.swim.members import Member, State
+from meshd.model import Address, HostId, Rng
+
+# How often a host without a live peer tries a handshake with the seeds and the known members.
+JOIN_RETRY_S = 1.0
+JOIN_TARGETS = 64  # the most addresses with which a handshake is started in one round
+SEED_CHECK_S = 10.0  # how often a handshake is tried with each seed address that belongs to no live member
+# The delay before an unanswered handshake request (HELLO) is first repeated; later delays double.
+HELLO_RETRY_S = 0.2
+
+
+class HelloSchedule:
+    """Schedules HELLOs, the datagrams that start a handshake in which two hosts learn each other's session.
+
+    ``own`` is this host's address, to which no HELLO is sent. ``hello`` is called to send a HELLO.
+    ``unanswered`` is called with each address that has not answered in time.
+    """
+
+    def __init__(
+        self,
+        own: Address,
+        seeds: Sequence[Address],
+        rng: Rng,
+        now: float,
+        hello: Callable[[Address, float], None],
+        unanswered: Callable[[Address, float], None],
+    ) -> None:
+        self.own = own
+        self.seeds = tuple(seeds)
+        self._rng = rng
+        self._hello = hello
+        self._unanswered = unanswered
+        # For each address that has not answered a handshake request: when to retry, and the delay after that
+        # retry.
+        self._retries: dict[Address, tuple[float, float]] = {}
+        self._greeted_at: dict[Address, float] = {}
+        self._join_at = now
+        self._first = True
+
+    def deadline(self) -> float:
+        """Monotonic seconds when ``tick`` is due."""
+        if not self._retries:
+            return self._join_at
+        return min([self._join_at, *(at for at, _ in self._retries.values())])
+
+    def restart(self, now: float) -> None:
+        """Schedule a new handshake with all hosts, because this host has a new session."""
+        self._greeted_at.clear()
+        self._first, self._join_at = True, now
+
+    def advance_round(self, now: float) -> None:
+        """Bring the next round of handshake attempts forward, because a member's state has changed."""
+        self._join_at = min(self._join_at, now + JOIN_RETRY_S)
+
+    def greet(self, address: Address, now: float) -> None:
+        """Start a handshake by sending a HELLO to ``address``, unless a HELLO was just sent there."""
+        if address != self.own and now - self._greeted_at.get(address, -1e9) >= HELLO_RETRY_S:
+            self._greeted_at[address] = now
+            self._hello(address, now)
+            self._retries[address] = (now + HELLO_RETRY_S, 2 * HELLO_RETRY_S)
+
+    def answered(self, address: Address) -> None:
+        """Stop repeating the handshake request to ``address``, which has answered."""
+        self._retries.pop(address, None)
+
+    def tick(self, members: Mapping[HostId, Member], now: float) -> None:
+        """Send the handshake requests (HELLOs) that are due, including retries."""
+        self.join(members, now)
+        for address, (at, wait) in list(self._retries.items()):
+            if now >= at:
+                self._greeted_at[address] = now
+                self._hello(address, now)
+                self._unanswered(address, now)
+                if wait >= JOIN_RETRY_S:
+                    del self._retries[address]  # give up; a later join, probe or message sends a new HELLO
+                else:
+                    self._retries[address] = (now + wait, 2 * wait)
+
+    def join(self, members: Mapping[HostId, Member], now: float) -> None:
+        """If a round is due, start handshakes with the seed addresses that belong to no live member.
+
+        In the first round, and while no peer is alive, all seeds and known members are contacted.
+        """
+        if now < self._join_at:
+            return
+        alive = {member.address for member in members.values() if member.state == State.ALIVE} - {self.own}
+        if alive and not self._first:
+            self._join_at = now + SEED_CHECK_S
+            targets = [seed for seed in self.seeds if seed not in alive]
+        else:
+            self._join_at = now + JOIN_RETRY_S
+            known = [member.address for member in members.values() if member.state != State.LEFT]
+            targets = list(dict.fromkeys([*self.seeds, *known]))
+            if len(targets) > JOIN_TARGETS:
+                targets = self._rng.sample(targets, JOIN_TARGETS)
+        self._first = False
+        for address in targets:
+            self.greet(address, now)

@@ -1,0 +1,277 @@
+"""Enforces authority.py's decisions about which hosts are members and which records are valid.
+
+It admits new hosts, keeps invalid records out of the store, withdraws them when a roll arrives, and shuts out
+hosts that are not members.
+"""
+
+from collections import Counter
+from typing import Protocol
+
+import msgspec
+
+from meshd.core.node.authority import Authority
+from meshd.core.node.dismissal import Dismissal
+from meshd.core.node.events import AdmissionChanged, Changed, NodeEvent, Withdrawn
+from meshd.core.node.gate import Gate
+from meshd.core.node.ringkeys import RingKeys
+from meshd.core.node.sender import Sender
+from meshd.core.node.sync_status import SyncStatus
+from meshd.core.state.networks.revert import reverted
+from meshd.core.state.store import Store
+from meshd.core.swim.core import Swim
+from meshd.core.wire import proofs
+from meshd.core.wire.opened import Data, Greeted, Greeting
+from meshd.core.wire.rolls import Keys
+from meshd.core.wire.seal import Sealer
+from meshd.model import (
+    ALWAYS_SIGNED,
+    Admission,
+    Forgotten,
+    HostId,
+    Item,
+    Kind,
+    MemberFacts,
+    Rank,
+    RingKeyFacts,
+    Roll,
+    Version,
+    carries_authority,
+)
+
+NEWCOMERS_MAX = 1024
+
+
+class _Node(Protocol):
+    """The methods of core.Node that Warden calls."""
+
+    counters: Counter[str]
+
+    @property
+    def established(self) -> bool: ...
+    def wall_ms(self, now: float) -> int: ...
+    def emit(self, *events: NodeEvent) -> None: ...
+    def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
+    def update_peer(self, item: Item, now: float) -> None: ...
+    def follow_member(self, host: HostId, now: float) -> None: ...
+
+
+class MembershipGuard:
+    """The part of a Node that decides which records may enter its store, and which must leave it."""
+
+    def __init__(
+        self,
+        node: _Node,
+        store: Store,
+        authority: Authority,
+        gate: Gate,
+        ring: RingKeys,
+        swim: Swim,
+        sealer: Sealer,
+        dismissal: Dismissal,
+        sender: Sender,
+        sync_status: SyncStatus,
+    ) -> None:
+        self._node, self._store, self._authority, self._gate = node, store, authority, gate
+        self._ring, self._swim, self._sealer, self._dismissal = ring, swim, sealer, dismissal
+        self._sender, self._sync_status = sender, sync_status
+        self._me = swim.me
+        # The session of each host that has used the current ring key but is not admitted yet.
+        self._newcomers: dict[HostId, bytes] = {}
+
+    def load(self, now: float) -> None:
+        """Apply the expulsions and rolls that are on disk. Call before swim loads the member records."""
+        for item in [*self._store.all(Kind.ROLL)]:
+            if self._authority.is_genuine(item):
+                self._authority.note(item)
+            else:  # the roll is not validly signed; earlier versions stored rolls without checking
+                self._withdraw(item, now)
+        for item in self._store.all(Kind.FORGOTTEN):
+            self._authority.note(item)
+            self._note_expelled(item, now)
+        self._review(now, at_start=True)
+
+    # --- admission ------------------------------------------------------------------------------------------
+    def used_newest_key(self, opened: Greeting | Greeted | Data, now: float) -> None:
+        """Start admitting a new host, because its datagram proves that it has this host's newest ring key."""
+        host = opened.host
+        member = self._swim.members.get(host)
+        if self._authority.rolls:
+            new = member is None or not self._authority.knows(host, member.facts)
+        else:
+            # Before the first roll, a new host needs no admission. An admission is still recorded, so that
+            # `meshctl expel` can show how the host joined. While this host is still joining it admits nobody,
+            # because all hosts are new to it.
+            new = member is None and isinstance(opened, Greeting) and self._node.established
+        if not new or host == self._me or not self._gate.current:
+            return
+        session = self._sealer.session_of(host) if isinstance(opened, Data) else opened.session
+        self._newcomers[host] = session or b""
+        if len(self._newcomers) > NEWCOMERS_MAX:
+            del self._newcomers[next(iter(self._newcomers))]
+        self.admit_if_ready(host, now)
+
+    def admit_if_ready(self, host: HostId, now: float) -> None:
+        """Admit a new host, if it has used the current ring key and its member record has arrived."""
+        facts = self._store.body(Kind.MEMBER, host)
+        if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
+            return
+        del self._newcomers[host]
+        if not self._gate.current or self._authority.has_other_key(host, facts.key):
+            return
+        by, at_ms, token = self._me, self._node.wall_ms(now), ""
+        earlier = self._store.body(Kind.ADMISSION, host)
+        if isinstance(earlier, Admission):
+            if self._authority.knows(host, facts):
+                return
+            by, at_ms, token = earlier.by, earlier.at_ms, earlier.token
+        admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
+        self._node.merge(admission, None, now)
+
+    def effective_member_record(self, item: Item) -> Item:
+        """Return a MEMBER record as this host interprets it.
+
+        A host that is expelled or not admitted counts as having left, whatever other hosts report.
+        """
+        if item.id not in self._authority.expelled and item.id not in self._store.excluded_hosts:
+            return item
+        return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
+
+    def _review_host(self, host: HostId, now: float) -> None:
+        """Start ignoring ``host`` if it is no longer admitted, or stop ignoring it once it is admitted."""
+        record, admitted = self._store.get(Kind.MEMBER, host), self._authority.is_member(host)
+        if record is None or admitted == (host not in self._store.excluded_hosts):
+            return
+        if admitted:
+            self._store.excluded_hosts.discard(host)
+            self._node.update_peer(self.effective_member_record(record), now)
+            self._swim.readmit(self.effective_member_record(record), now)
+            self._node.follow_member(host, now)
+        else:
+            self._node.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
+            self._mark_left(host, now)
+        self._node.emit(AdmissionChanged(host))
+
+    def _mark_left(self, host: HostId, now: float) -> None:
+        if (member := self._swim.members.get(host)) is not None:
+            left = member.item(Rank.LEFT)
+            self._swim.observe(left, now)
+            self._node.update_peer(left, now)
+            self._node.follow_member(host, now)
+
+    def _note_expelled(self, item: Item, now: float) -> None:
+        """Stop all communication with a host that the operator expelled."""
+        body = self._authority.expelled.get(item.id)
+        if body is None or item.id in self._sealer.expelled:
+            return
+        # Notify the expelled host, so that its daemon stops unless it has been tampered with.
+        self._sender.send_record_at_once(item.id, self._notice(item, body), now)
+        self._sealer.expel(item.id)
+        self._ring.cancel_requests()
+        self._mark_left(item.id, now)
+
+    def _notice(self, item: Item, body: Forgotten) -> Item:
+        """Return the record that tells an expelled host of its expulsion.
+
+        The record carries the operator's signature of the roll, not the signature of the expulsion. With the
+        expulsion's signature, the expelled host could create a ring key that replaces the cluster's new ring
+        key.
+        """
+        if not body.roll:
+            return item
+        roll = self._authority.rolls.get(body.roll)
+        told = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
+        return Item(item.kind, item.id, item.version._replace(incarnation=0), told)
+
+    # --- records --------------------------------------------------------------------------------------------
+    @staticmethod
+    def must_validate(item: Item) -> bool:
+        """Return whether a record must go through ``validate`` and, once stored, through ``apply_stored``."""
+        return item.kind in (Kind.MEMBER, Kind.ROLL) or carries_authority(item)
+
+    def validate(self, item: Item, source: HostId | None, now: float) -> Item | None:
+        """Validate a newer record. Return it for storing, signed if necessary, or None to reject it."""
+        body, authority = item.body, self._authority
+        if isinstance(body, MemberFacts):
+            return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
+        if isinstance(body, RingKeyFacts) and not self._ring.is_version_signed(
+            item.version, body.expelled, body.signature
+        ):
+            # If a forged, very high version were accepted, no later ring key could replace that key.
+            return self._refuse("ring key")
+        if not authority.is_genuine(item):
+            return self._refuse("expulsion")
+        if carries_authority(item) and source is not None and proofs.author(item) is None:
+            if item.kind in ALWAYS_SIGNED:
+                return self._refuse("record")
+            item = authority.countersign(item, safe=self._gate.current)
+        if not authority.is_valid(item):
+            return self._refuse("record")
+        if isinstance(body, Forgotten) and item.id == self._me and self._store.lookup(item.key) is None:
+            if authority.is_notice(body) or authority.is_expulsion(item):
+                return item
+            self._dismissal.note_record(item, now)
+            return None
+        return item
+
+    def _refuse(self, what: str) -> Item | None:
+        self._node.counters[f"refused {what}"] += 1
+        return None
+
+    def apply_stored(self, item: Item, now: float) -> None:
+        """Apply a newly stored roll, expulsion, admission or member record to the set of admitted hosts."""
+        known = len(self._authority.rolls)
+        self._authority.note(item)
+        match item.body:
+            case Roll() if len(self._authority.rolls) > known:
+                self._review(now)
+            case Forgotten() if item.id in self._authority.expelled:
+                self._note_expelled(item, now)
+            case Admission() | MemberFacts():
+                self._review_host(item.id, now)
+
+    def _review(self, now: float, *, at_start: bool = False) -> None:
+        """Withdraw the records and ignore the hosts that the current rolls do not allow.
+
+        With ``at_start``, unsigned records are kept. An earlier version of meshd, which does not sign, may
+        have run on this host and accepted them from members.
+        """
+        authority = self._authority
+        authority.review()
+        if not authority.rolls:
+            return
+        self._newcomers.clear()
+        self._ring.cancel_requests()
+        self._dismissal.cancel()
+        for item in [*authority.signed_items()]:
+            if not authority.is_valid(item):
+                # An unsigned admission does no harm, because it admits nobody.
+                needs_proof = item.kind in ALWAYS_SIGNED and item.kind != Kind.ADMISSION
+                if not at_start or needs_proof or proofs.author(item) is not None:
+                    self._withdraw(item, now)
+            elif item.kind == Kind.NETWORK and not at_start:
+                self._revert_updates(item, now)
+        for item in [*self._store.all(Kind.MEMBER)]:
+            self._review_host(item.id, now)
+
+    def _withdraw(self, item: Item, now: float) -> None:
+        change = self._store.withdraw(item, self._authority.is_valid)
+        self._node.emit(Changed(change, None), Withdrawn(item))
+        # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
+        # objects until this host has synced with them.
+        if item.kind != Kind.ADMISSION:
+            self._sync_status.reset(now)
+        left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
+        if change.item is None and left is not None and left.version.counter == Rank.LEFT:
+            # The invalid FORGOTTEN record had made the host count as "left". Mark the host as failed instead,
+            # which it can refute if it is running.
+            failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
+            self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
+
+    def _revert_updates(self, item: Item, now: float) -> None:
+        """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
+        versions = [*self._store.history(item.key), item]
+        known = [at for at, each in enumerate(versions) if self._authority.is_listed(each)]
+        since = versions[known[-1] :] if known else versions
+        if (corrected := reverted(since, self._authority.is_valid, self._me)) is not None:
+            self._node.merge(self._authority.sign(corrected), None, now)
+            self._store.forget_history(item.key)

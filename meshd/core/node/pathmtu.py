@@ -1,0 +1,297 @@
+"""Path MTU discovery, using padded probes that must not be fragmented. No I/O.
+
+A path is measured when it is new, when either end's underlay MTU or address changes, and on a reload. The
+first probe has the smaller of the two underlay MTUs. If it is lost, a binary search finds the largest size
+that passes. If a host does not answer even small probes, its path MTU stays unknown: it is down, or runs a
+version without MTU probes. All sizes are of whole IP packets, in bytes.
+
+If a path is found as narrow as before, one more probe tests whether it carries IP fragments. That probe has
+the full size. The kernel splits it, because the peer has had a route with the path's MTU since the previous
+measurement (hosts/narrowpaths.py).
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from meshd.core.swim.outbox import drain
+from meshd.model import Address, HostId, Rng
+
+# The minimum interval between starting to measure two paths. With 1,500-byte probes that is 120 kbit/s, and
+# 1,000 hosts take 100 s.
+MTU_PROBE_GAP_S = 0.1
+# All hosts learn of a new one at the same moment. If there are more than this many, each waits for a random
+# time, so that the new host is not swamped with handshakes while it starts.
+PROBED_AT_ONCE = 16
+MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.py)
+# A packet size counts as too large after this many unanswered probes.
+MTU_PROBE_TRIES = 3
+
+# How often a path that carries the full underlay MTU is measured again. One full-size probe costs as much as
+# fifteen pings.
+WIDE_AGAIN_S = 600.0
+# The least interval between two such measurements, so that their traffic does not grow with the cluster.
+TURN_MIN_S = 30.0
+# How often a path with a reduced or unknown MTU is measured again, so that its alarm clears soon after a fix.
+NARROW_AGAIN_S = 10.0
+
+
+class Probe(msgspec.Struct, frozen=True):
+    """A request to send ``peer`` an MTU probe, as an IP packet of ``size`` bytes."""
+
+    peer: HostId
+    nonce: int
+    size: int
+    fragmented: bool = False  # the kernel may split the probe
+
+
+class Path(msgspec.Struct, frozen=True):
+    """The measured ``mtu`` of the path to ``peer``. ``tried`` is the largest size that was probed."""
+
+    peer: HostId
+    mtu: int
+    tried: int
+    fragments: bool | None = None  # whether a narrow path carries IP fragments; None if that was not tested
+
+
+class _Round(msgspec.Struct):
+    """One measurement of a path's MTU, which starts at the smaller of both hosts' underlay MTUs."""
+
+    target: int
+    floor: int
+    hint: int  # the path MTU from the previous measurement, which is probably still right
+    size: int  # the size that is being probed
+    lost: int  # the smallest probe size that went unanswered
+    carried: int = 0  # the largest probe size that was answered
+    confirming: bool = False
+    fragmented: bool = False  # the path MTU is known, and fragments are being tested
+    left: int = MTU_PROBE_TRIES
+    nonce: int = 0
+    until: float = 0.0
+
+    def answered(self) -> int | None:
+        """Note that a probe of ``size`` bytes was answered.
+
+        Returns the path MTU if the search is over, None if it goes on, or 0 if the results are contradictory.
+        """
+        if self.fragmented:
+            return self.carried
+        if self.confirming:
+            return 0
+        self.carried = self.size
+        return self._next()
+
+    def unanswered(self) -> int | None:
+        """Note that all probes of the current size were lost.
+
+        Returns the path MTU if the search is over, None if it goes on, or 0 if even the smallest size was
+        lost.
+        """
+        if self.confirming and not self.fragmented and self.carried == self.hint:
+            self.size, self.left, self.fragmented = self.target, MTU_PROBE_TRIES, True
+            return None
+        if self.confirming:
+            return self.carried
+        if self.size == self.floor:
+            return 0
+        self.lost = self.size
+        return self._next()
+
+    def _next(self) -> int | None:
+        self.left = MTU_PROBE_TRIES
+        if self.carried == self.target:
+            return self.target
+        if not self.carried:
+            self.size = self.floor
+        elif self.carried + 1 == self.lost:
+            # Probe the smallest lost size again, in case the loss was random.
+            self.size, self.confirming = self.lost, True
+        elif self.carried < self.hint < self.lost:
+            self.size = self.hint
+        elif self.carried == self.hint:
+            self.size = self.hint + 1
+        else:
+            self.size = (self.carried + self.lost) // 2
+        return None
+
+
+class PathMtu:
+    """Measures the paths from this host to its live peers. Idle until ``underlay`` is called.
+
+    ``floor(host)`` returns the minimum MTU of that host's address family.
+    """
+
+    def __init__(self, rng: Rng, floor: Callable[[HostId], int]) -> None:
+        self._rng = rng
+        self._floor = floor
+        self._own_underlay_mtu = 0
+        self._peer_underlay_mtu: dict[
+            HostId, int
+        ] = {}  # the underlay MTU that each host publishes, alive or not
+        self._peers: dict[HostId, Address] = {}
+        self._priority_peers: dict[
+            HostId, None
+        ] = {}  # peers to measure next, ahead of the periodic measurements
+        self._periodic_queue: deque[HostId] = deque()
+        self._next_at = float("inf")
+        self._rounds: dict[HostId, _Round] = {}
+        self._recheck_at: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
+        self.paths: dict[HostId, Path] = {}
+        self._probes: list[Probe] = []
+        self._changed: list[HostId] = []
+
+    # --- inputs ---------------------------------------------------------------------------------------------
+    def underlay(self, mtu: int, now: float) -> None:
+        """Set this host's underlay MTU, and measure all paths again if it has changed."""
+        if mtu != self._own_underlay_mtu:
+            self._own_underlay_mtu = mtu
+            self.measure(now)
+
+    def measure(self, now: float) -> None:
+        """Measure all paths again."""
+        for peer in self._peers:
+            self._prioritise(peer, now)
+
+    def measure_first(self, peer: HostId, now: float) -> None:
+        """Measure one path at once, if its host is alive."""
+        if peer in self._peers:
+            self._prioritise(peer, now)
+            self._priority_peers = {peer: None, **self._priority_peers}
+
+    def measuring(self, peer: HostId) -> bool:
+        """Return whether a path is being measured, or about to be."""
+        return peer in self._priority_peers or peer in self._rounds
+
+    def carries(self, peer: HostId) -> int:
+        """Return the largest packet size known to reach ``peer``, even during a measurement; 0 if unknown."""
+        found, known = self._rounds.get(peer), self.paths.get(peer)
+        if found is not None and found.lost <= found.target:
+            return found.carried
+        return known.mtu if known is not None else 0
+
+    def set_peer_underlay(self, host: HostId, mtu: int, now: float) -> None:
+        """Set another host's underlay MTU. 0 means unknown."""
+        if self._peer_underlay_mtu.get(host, 0) != mtu:
+            self._peer_underlay_mtu[host] = mtu
+            if host in self._peers:
+                self._prioritise(host, now + self._stagger())
+
+    def add(self, peer: HostId, address: Address, now: float) -> None:
+        """Measure the path to a live peer soon, if it is new or has moved."""
+        if peer not in self._peers:
+            self._periodic_queue.append(peer)
+        if self._peers.get(peer) != address:
+            self._peers[peer] = address
+            self._prioritise(peer, now + self._stagger())
+
+    def remove(self, peer: HostId) -> None:
+        """Forget the path to a peer that is not alive any more."""
+        if peer in self._peers:
+            del self._peers[peer]
+            self._periodic_queue.remove(peer)
+            self._priority_peers.pop(peer, None)
+            self._rounds.pop(peer, None)
+            self._recheck_at.pop(peer, None)
+            if self.paths.pop(peer, None) is not None:
+                self._changed.append(peer)
+
+    def answered(self, peer: HostId, nonce: int, now: float) -> None:
+        """Process the answer to a probe, if it is still expected."""
+        found = self._rounds.get(peer)
+        if found is not None and found.nonce == nonce:
+            self._continue_round(peer, found, found.answered(), now)
+
+    def tick(self, now: float) -> None:
+        """Handle timeouts, and start the measurements that are due."""
+        for peer, found in list(self._rounds.items()):
+            if now >= found.until:
+                if found.left:
+                    self._probe(peer, found, now)
+                else:
+                    self._continue_round(peer, found, found.unanswered(), now, lost=True)
+        for peer in [peer for peer, at in self._recheck_at.items() if now >= at]:
+            self._prioritise(peer, now)
+        if now >= self._next_at:
+            self._begin(now)
+
+    # --- outputs --------------------------------------------------------------------------------------------
+    def deadline(self) -> float:
+        """When ``tick`` is to be called next."""
+        if not (self._recheck_at or self._rounds):
+            return self._next_at
+        return min(
+            [self._next_at, *self._recheck_at.values(), *(found.until for found in self._rounds.values())]
+        )
+
+    def take_probes(self) -> list[Probe]:
+        """Drain the probes to send."""
+        return drain(self._probes)
+
+    def take_changed(self) -> list[HostId]:
+        """Drain the peers whose path has changed."""
+        return drain(self._changed)
+
+    # --- scheduling measurements ----------------------------------------------------------------------------
+    def _stagger(self) -> float:
+        """Return a delay that spreads all hosts' first probes of a peer to one per MTU_PROBE_GAP_S."""
+        excess = len(self._peers) - PROBED_AT_ONCE
+        return self._rng.random() * excess * MTU_PROBE_GAP_S if excess > 0 else 0.0
+
+    def _prioritise(self, peer: HostId, now: float) -> None:
+        self._priority_peers[peer] = None
+        self._rounds.pop(peer, None)
+        self._recheck_at.pop(peer, None)
+        if self._own_underlay_mtu:
+            self._next_at = min(self._next_at, now + MTU_PROBE_GAP_S)
+
+    def _begin(self, now: float) -> None:
+        """Start the next measurement. Paths queued as urgent go first; the others take turns.
+
+        Each path has a turn once per WIDE_AGAIN_S, or less often in a large cluster (TURN_MIN_S).
+        """
+        if self._priority_peers:
+            peer = next(iter(self._priority_peers))
+            del self._priority_peers[peer]
+        elif self._periodic_queue:
+            peer = self._periodic_queue[0]
+            self._periodic_queue.rotate(-1)
+        else:
+            self._next_at = float("inf")
+            return
+        pause = (
+            MTU_PROBE_GAP_S
+            if self._priority_peers
+            else max(WIDE_AGAIN_S / len(self._periodic_queue), TURN_MIN_S)
+        )
+        self._next_at = now + max(MTU_PROBE_GAP_S, pause)
+        self._recheck_at.pop(peer, None)
+        if peer not in self._rounds:
+            target, floor = (
+                min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu),
+                self._floor(peer),
+            )
+            if target >= floor:
+                hint = self.paths[peer].mtu if peer in self.paths else 0
+                self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)
+                self._probe(peer, self._rounds[peer], now)
+
+    def _probe(self, peer: HostId, found: _Round, now: float) -> None:
+        found.left -= 1
+        found.nonce = self._rng.randrange(1, 1 << 62)
+        found.until = now + MTU_PROBE_TIMEOUT_S
+        self._probes.append(Probe(peer, found.nonce, found.size, found.fragmented))
+
+    def _continue_round(
+        self, peer: HostId, found: _Round, result: int | None, now: float, *, lost: bool = False
+    ) -> None:
+        if result is None:
+            self._probe(peer, found, now)
+            return
+        del self._rounds[peer]
+        if result != found.target:
+            self._recheck_at[peer] = now + NARROW_AGAIN_S
+        path = Path(peer, result, found.target, not lost if found.fragmented else None)
+        if result and self.paths.get(peer) != path:
+            self.paths[peer] = path
+            self._changed.append(peer)

@@ -1,0 +1,97 @@
+"""Turns outgoing messages and records into encrypted datagrams, and holds them until they are drained."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from meshd import messages as msg
+from meshd.config import HEADER_BYTES, TAG_BYTES
+from meshd.core.node.outbox import Outbox
+from meshd.core.node.pathmtu import Probe
+from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join
+from meshd.core.wire.seal import Sealer
+from meshd.model import Address, HostId, Item
+
+ANNOUNCE_ABOVE_BYTES = 1000  # larger records are not gossiped: peers are told to fetch them over TCP
+IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of an address
+
+
+class Sender:
+    """The sending half of a Node.
+
+    ``handshake`` is called with the address of a host whose session is unknown. The datagram for that host
+    is dropped.
+    """
+
+    def __init__(
+        self,
+        sealer: Sealer,
+        address_of: Callable[[HostId], Address | None],
+        handshake: Callable[[Address, float], None],
+        counters: Counter[str],
+        now: float,
+    ) -> None:
+        self._sealer, self._address_of, self._handshake = sealer, address_of, handshake
+        self._counters = counters
+        self.outbox = Outbox(now)
+        self.datagrams: list[tuple[bytes, Address]] = []
+        self.mtu_probes: list[tuple[bytes, Address]] = []
+
+    def send_datagram(self, datagram: bytes, to: Address) -> None:
+        """Queue a finished datagram."""
+        self.datagrams.append((datagram, to))
+
+    def send_messages(self, to: HostId, messages: Iterable[msg.Message]) -> None:
+        """Queue messages, which are not paced."""
+        for message in messages:
+            self.outbox.urgent(to, encode_message(message))
+
+    def send_record(self, targets: Iterable[HostId], item: Item, *, own: bool = False) -> None:
+        """Queue a record, or an announcement of it if it is large. ``own`` gives the record priority."""
+        encoded = encode_item(item)
+        if len(encoded) <= ANNOUNCE_ABOVE_BYTES:
+            self.outbox.news(targets, encoded, own=own)
+            return
+        announce = encode_message(msg.Announce(stamps=(msg.Stamp(item.kind, item.id, item.version),)))
+        for host in targets:
+            self.outbox.urgent(host, announce)
+
+    def send_record_at_once(self, host: HostId, item: Item, now: float) -> None:
+        """Send one record to a host without pacing, if that host's session is known."""
+        if self._sealer.session_of(host) is not None:
+            self._seal(host, join([encode_message(msg.News((item,)))]), now)
+
+    def send_at(self, host: HostId, message: msg.Message, address: Address, now: float) -> None:
+        """Send one message to a host at ``address``, instead of the address that is in use for it."""
+        self._seal(host, join([encode_message(message)]), now, address)
+
+    def send_mtu_probe(self, probe: Probe) -> None:
+        """Queue an MTU probe, padded so that its IP packet has the probe's size.
+
+        If the peer's session is unknown, nothing is sent. The regular pings will trigger a handshake, and the
+        probe is retried.
+        """
+        address = self._address_of(probe.peer)
+        if address is not None and self._sealer.session_of(probe.peer) is not None:
+            room = probe.size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
+            sealed = self._sealer.seal(probe.peer, encode_probe(probe.nonce, room), probe=True)
+            (self.datagrams if probe.fragmented else self.mtu_probes).append((sealed, address))
+
+    def flush(self, now: float) -> None:
+        """Pack the queued messages and records into datagrams, as far as the rate limit allows."""
+        for host, plaintext in self.outbox.pack(now):
+            self._seal(host, plaintext, now)
+
+    def drop_datagrams(self) -> None:
+        """Drop the datagrams that are encrypted but not yet drained."""
+        self.datagrams.clear()
+        self.mtu_probes.clear()
+
+    def _seal(self, host: HostId, plaintext: bytes, now: float, address: Address | None = None) -> None:
+        address = address or self._address_of(host)
+        if address is None:
+            self._counters["no address"] += 1
+        elif self._sealer.session_of(host) is None:
+            self._counters["no session"] += 1
+            self._handshake(address, now)
+        else:
+            self.datagrams.append((self._sealer.seal(host, plaintext), address))

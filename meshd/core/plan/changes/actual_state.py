@@ -1,0 +1,106 @@
+"""The objects that the kernel is believed to have: the last dump, and the effect of all ops since."""
+
+from collections.abc import Iterable, Set
+from typing import Any
+
+from meshd.core.plan import objects
+from meshd.core.plan.changes import kernels, ops
+from meshd.core.plan.objects import Kernel
+from meshd.core.plan.part import (
+    Part,
+)
+
+
+class ActualState:
+    """The last known state of this host's kernel."""
+
+    def __init__(self) -> None:
+        self.kernel = Kernel()
+        self.unwanted = Kernel()  # the objects of ``kernel`` that are not desired
+        # The keys of the FDB entries on each endpoint's device, by the device's name.
+        self._fdb_by_port: dict[str, set[objects.FdbKey]] = {}
+
+    def replace(self, found: Kernel, wanted: Kernel) -> Kernel:
+        """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
+        before, self.kernel = self.kernel, found
+        self._fdb_by_port = _fdb_by_port(found)
+        self.unwanted = kernels.difference(found, wanted)
+        return before
+
+    def share_entries(self, wanted: Kernel) -> None:
+        """Save memory by sharing the dicts of FDB and neighbour entries with the desired state, if equal.
+
+        This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
+        entry.
+        """
+        have, read = self.kernel, Kernel()
+        # Compare the sizes too: a desired FDB entry whose bridge port is missing is absent from the kernel,
+        # although no operation is pending for it.
+        if not self.unwanted.fdb and len(have.fdb) == len(wanted.fdb):
+            read.fdb, have.fdb = have.fdb, wanted.fdb
+        if not self.unwanted.neigh:
+            read.neigh, have.neigh = have.neigh, wanted.neigh
+        kernels.clear_gradually(read)
+
+    def record_entries(self, kind: type, written: Iterable[Any]) -> None:
+        """Record written FDB or neighbour entries, whose ops all have the type ``kind``."""
+        fdb, neigh = self.kernel.fdb, self.kernel.neigh
+        for op in written:
+            if kind is ops.PutNeigh:
+                neigh[op.key] = op.value
+            else:
+                fdb[op.key] = op.value
+                if op.value.local:
+                    self._fdb_by_port.setdefault(op.key.dev, set()).add(op.key)
+
+    def record(self, op: ops.Op, parts: Iterable[Part]) -> None:
+        """Record the effect of an op other than DelLink. ``parts`` is the desired state."""
+        if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
+            self.record_entries(type(op), [op])
+            return
+        kernels.apply_op(self.kernel, op)
+        if isinstance(op, ops.PutRows):
+            self._fdb_by_port = _fdb_by_port(self.kernel)
+        if isinstance(op, ops.RenameLink):
+            kernels.rename(self.unwanted, {op.old: op.new})
+            for part in parts:
+                kernels.subtract(self.unwanted, part.kernel)
+            self._fdb_by_port = _fdb_by_port(self.kernel)
+        if isinstance(op, ops.Delete):
+            kernels.apply_op(self.unwanted, op)
+        elif isinstance(op, ops.SetFirewall):
+            self.unwanted.firewall, self.unwanted.elements = "", {}
+
+    def drop_devices(self, gone: Set[str]) -> None:
+        """Remove deleted devices, and all objects on them, from the cache.
+
+        Endpoints' devices are deleted often and one at a time, so they are handled without scanning all
+        entries.
+        """
+        links = [self.kernel.links[name] for name in gone if name in self.kernel.links]
+        if any(link.kind not in objects.ATTACHED_KINDS for link in links):
+            kernels.drop_devices(self.kernel, gone)
+            kernels.drop_devices(self.unwanted, gone)
+            self._fdb_by_port = _fdb_by_port(self.kernel)
+            return
+        # Containers' veths have no addresses or routes on the host; only --host-access devices do.
+        hosts = {link.name for link in links if not objects.made_by_attach(link)}
+        entries = [key for name in gone for key in self._fdb_by_port.pop(name, ())]
+        for kernel in (self.kernel, self.unwanted):
+            if hosts:
+                kernel.addrs = {addr: None for addr in kernel.addrs if addr.dev not in hosts}
+                kernel.routes = {route: None for route in kernel.routes if route.dev not in hosts}
+            for name in gone:
+                kernel.links.pop(name, None)
+            for key in entries:
+                kernel.fdb.pop(key, None)
+
+
+def _fdb_by_port(kernel: Kernel) -> dict[str, set[objects.FdbKey]]:
+    by_port: dict[str, set[objects.FdbKey]] = {
+        name: set() for name, link in kernel.links.items() if link.kind in objects.ATTACHED_KINDS
+    }
+    for key in kernel.fdb:
+        if key.dev in by_port:
+            by_port[key.dev].add(key)
+    return by_port

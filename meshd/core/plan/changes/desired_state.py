@@ -1,0 +1,278 @@
+"""Keeps the desired kernel state up to date, recomputing only the part that a change of records affects."""
+
+from collections.abc import Iterable, Mapping, Set
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.core.plan import desired, elements, firewall, names, objects
+from meshd.core.plan.changes import kernels
+from meshd.core.plan.elements import Elements
+from meshd.core.plan.objects import Kernel
+from meshd.core.plan.part import (
+    Part,
+    add_local,
+    add_remote,
+    add_service,
+    has_conflict,
+    remote_rows,
+    remove_local,
+    remove_remote,
+    remove_service,
+)
+from meshd.core.plan.view import View
+from meshd.core.state.networks.lan import is_routed
+from meshd.model import Endpoint, EndpointId, HostFacts, HostId, NetworkId
+
+
+class Delta(NamedTuple):
+    """The part of the desired state that an update has recomputed."""
+
+    wanted: Kernel  # the objects that are desired now
+    previous: Kernel  # the objects that were desired before
+    networks: set[NetworkId]  # the networks that were recomputed completely
+
+
+class DesiredState:
+    """The objects that this host's kernel should have, by network."""
+
+    def __init__(self) -> None:
+        self.parts: dict[NetworkId, Part] = {}
+        self.removed = Kernel()  # unwanted objects whose local record was removed; safe to delete at once
+        # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
+        self.omitted: dict[NetworkId, int] = {}
+        self._firewall = ""  # the definition of meshd's nftables tables, in nft's syntax
+        self._members: Elements = {}  # the nftables set elements for the member hosts
+        self._hosts: dict[HostId, HostFacts] = {}  # the host records from which ``_members`` was computed
+
+    def recompute(self, view: View, found: Kernel) -> Kernel:
+        """Recompute all networks, and return the whole desired state. ``found`` is a new dump."""
+        parts = desired.desired_parts(view)
+        known = self.parts.keys() | {id_ for id_, part in parts.items() if _is_here(part)}
+        for network_id in known:
+            self._replace(view, network_id, parts.get(network_id) or Part(network_id), found)
+        self._note_omitted(known)
+        self._hosts = dict(view.hosts)
+        wanted = desired.merged(view, self.parts)
+        self._firewall = wanted.firewall
+        self._members = desired.member_elements(view) if wanted.firewall else {}
+        self.removed = kernels.intersection(self.removed, found)
+        return wanted
+
+    def update(
+        self,
+        view: View,
+        networks: Set[NetworkId],
+        endpoints: Mapping[NetworkId, Set[EndpointId]],
+        have: Kernel,
+    ) -> tuple[View, Delta]:
+        """Recompute these networks and endpoints. ``have`` is the last known state of the kernel.
+
+        Also returns the view that was used, which is the whole one if a network had to be recomputed.
+        """
+        delta = Delta(Kernel(), Kernel(), set(networks))
+        for network_id, some in endpoints.items():
+            if not (network_id in networks or self._change_endpoints(view, network_id, some, have, delta)):
+                delta.networks.add(network_id)
+        if delta.networks:
+            view = view.whole()
+            for network_id, members in desired.members_of_each(view, delta.networks).items():
+                if network_id in self.parts:
+                    kernels.join(delta.previous, self.parts[network_id].kernel)
+                part = desired.network_part(view, network_id, members)
+                self._replace(view, network_id, part, have)
+                kernels.join(delta.wanted, part.kernel)
+        self._note_omitted(delta.networks | endpoints.keys())
+        return view, delta
+
+    def to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
+        """Return the desired objects that an update affects, and their counterparts in the kernel."""
+        wanted, actual = delta.wanted, kernels.intersection(have, delta.previous)
+        kernels.join(actual, kernels.intersection(have, wanted))
+        for element in actual.elements.keys() - wanted.elements.keys():
+            others = (part.kernel.elements for part in self.parts.values())
+            if not elements.device(element) and any(element in each for each in others):
+                del actual.elements[element]  # another network still needs the same nftables set element
+        new_hosts = view.hosts != self._hosts
+        if new_hosts:
+            self._hosts = dict(view.hosts)
+        if delta.networks or new_hosts:
+            self._add_firewall(view, have, wanted, actual)
+        return wanted, actual
+
+    def _change_endpoints(
+        self,
+        view: View,
+        network_id: NetworkId,
+        endpoints: Iterable[EndpointId],
+        have: Kernel,
+        delta: Delta,
+    ) -> bool:
+        """Recompute the kernel objects of only these endpoints and services.
+
+        Returns False, leaving ``delta.wanted`` unchanged, if the whole network must be recomputed.
+        """
+        part, rows = self.parts.get(network_id), Kernel()
+        if part is None and not any(_is_local(view, id_) for id_ in endpoints):
+            return True  # this host has no endpoint of the network, so it needs no entries for remote ones
+        if part is None or part.unknown or not (part.local or part.has_services):
+            return False
+        if network_id not in view.networks or view.me not in view.hosts:
+            return False
+        if is_routed(view.networks[network_id]):
+            return False  # in ipvlan l3 modes remote endpoints need routes, which are computed per network
+        # On macvlan and ipvlan networks, remote endpoints are reached over the LAN and need no FDB entries.
+        if view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS:
+            return not any(id_ in part.local or _is_local(view, id_) for id_ in endpoints)
+        local: dict[EndpointId, Endpoint | None] = {}
+        for id_ in endpoints:
+            endpoint = view.endpoints.get(id_)
+            if endpoint is not None and endpoint.network != network_id:
+                endpoint = None
+            if has_conflict(part, id_, endpoint):
+                return False
+            if id_ in part.services or id_ in view.services:
+                kernels.join(delta.previous, remove_service(part, id_))
+                if id_ in view.services:
+                    kernels.join(rows, add_service(part, view.networks[network_id], id_, view.services[id_]))
+                continue
+            here = endpoint is not None and endpoint.host == view.me
+            if here or id_ in part.local:
+                local[id_] = endpoint if here else None
+            kernels.join(delta.previous, remove_remote(part, id_))
+            if endpoint is not None and not here:
+                add_remote(part, view, id_, endpoint)
+                kernels.join(rows, remote_rows(part, id_))
+        if local and (
+            have.firewall != self._firewall or not self._change_local(view, part, local, rows, delta.previous)
+        ):
+            return False
+        kernels.join(delta.wanted, rows)
+        return True
+
+    def _change_local(
+        self,
+        view: View,
+        part: Part,
+        endpoints: Mapping[EndpointId, Endpoint | None],
+        wanted: Kernel,
+        previous: Kernel,
+    ) -> bool:
+        """Recompute the objects of local endpoints that were added, changed or removed (None).
+
+        The network's own devices are also recomputed if they depend on these endpoints. Returns False if the
+        whole network must be recomputed instead.
+        """
+        removed = {id_ for id_, endpoint in endpoints.items() if endpoint is None}
+        if part.local.keys() <= removed:
+            return False
+        network, before, after = view.networks[part.id], Kernel(), Kernel()
+        was = bool(part.host_access), bool(part.publishing)
+        for id_, endpoint in endpoints.items():
+            kernels.join(before, part.local_objects.pop(id_, Kernel()))
+            if id_ in part.local:
+                remove_local(part, id_)
+            if endpoint is not None:
+                if has_conflict(part, id_, endpoint):
+                    return False  # another endpoint in this batch has the same MAC or address
+                add_local(part, id_, endpoint)
+                kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
+        now, host = (bool(part.host_access), bool(part.publishing)), names.host(part.id)
+        if now != was:
+            kernels.join(before, part.devices)
+            part.devices = desired.devices(view, part, network)
+            kernels.join(after, part.devices)
+            if host in part.kernel.links:
+                return False
+        if host in before.links or host in after.links:
+            return False
+        kernels.subtract(part.kernel, before)
+        kernels.join(part.kernel, after)
+        kernels.join(self.removed, _locally_removed(before, after))
+        kernels.subtract(self.removed, after)
+        kernels.join(previous, before)
+        kernels.join(wanted, after)
+        return True
+
+    def _replace(self, view: View, network_id: NetworkId, part: Part, found: Kernel) -> None:
+        """Replace a network's desired state, and note which old objects may be deleted immediately."""
+        if part.unknown:
+            keep_existing(part, found, view.cluster)
+        before = self.parts.pop(network_id, Part(network_id))
+        if _is_here(part):
+            self.parts[network_id] = part
+        # If the network's record has only just arrived, its attachments may follow, so delete nothing yet.
+        if not (before.unknown and network_id in view.networks):
+            kernels.join(self.removed, _locally_removed(before.kernel, part.kernel))
+        kernels.subtract(self.removed, part.kernel)
+        kernels.clear_gradually(before.kernel)
+
+    def _add_firewall(self, view: View, have: Kernel, wanted: Kernel, actual: Kernel) -> None:
+        """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
+
+        If the nftables tables must be recreated, the set elements of all networks are added too.
+        """
+        self._firewall = wanted.firewall = desired.firewall_text(view, self.parts)
+        actual.firewall = have.firewall
+        before, self._members = self._members, desired.member_elements(view) if wanted.firewall else {}
+        if wanted.firewall != actual.firewall:
+            wanted.elements = dict(self._members)
+            for part in self.parts.values():
+                wanted.elements |= part.kernel.elements
+            actual.elements = dict(have.elements)
+        elif before != self._members:
+            wanted.elements.update(self._members)
+            for element in before.keys() | self._members.keys():
+                if element in have.elements:
+                    actual.elements[element] = have.elements[element]
+
+    def _note_omitted(self, networks: Iterable[NetworkId]) -> None:
+        for network_id in networks:
+            part = self.parts.get(network_id)
+            if part is not None and part.omitted:
+                self.omitted[network_id] = len(part.omitted)
+            else:
+                self.omitted.pop(network_id, None)
+
+
+def _is_here(part: Part) -> bool:
+    """Return whether a network has anything to track on this host: devices, or problems to report."""
+    return bool(part.kernel.links or part.omitted)
+
+
+def keep_existing(part: Part, found: Kernel, mark: str) -> None:
+    """Make a network's existing kernel objects its desired state, so that they are left unchanged.
+
+    This is for a network that cannot be computed, because its record or this host's is missing.
+
+    If the kernel has lost the network's nftables set elements, the elements for its endpoints are restored,
+    and the network is isolated like an internal one.
+    """
+    guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
+    guards |= firewall.closed_elements(part.kernel.links.values())
+    if part.kernel.elements:
+        guards = {element: data for element, data in guards.items() if element in found.elements}
+    part.kernel.elements |= guards
+
+
+def _is_local(view: View, id_: EndpointId) -> bool:
+    endpoint = view.endpoints.get(id_)
+    return endpoint is not None and endpoint.host == view.me
+
+
+def _locally_removed(before: Kernel, after: Kernel) -> Kernel:
+    """Return the objects that are in ``before`` but not in ``after`` because a local record was removed.
+
+    If the network has left this host, that is all of ``before``. Otherwise it is the devices, FDB entries,
+    routes and nftables set elements of local endpoints.
+    """
+    if not after.links:
+        return msgspec.structs.replace(before, firewall="")
+    gone = kernels.difference(msgspec.structs.replace(before, fdb={}, neigh={}), after)
+    return Kernel(
+        routes=gone.routes,
+        addrs={addr: None for addr in gone.addrs if addr.dev.startswith(names.SHIM)},
+        elements=gone.elements,
+        links={name: link for name, link in gone.links.items() if link.kind in objects.ATTACHED_KINDS},
+        fdb={key: target for key, target in before.fdb.items() if target.local and key not in after.fdb},
+    )

@@ -1,0 +1,280 @@
+"""Caches the desired and the last known kernel state, so that applying a change needs no netlink dump.
+
+The cache decides which kernel operations (ops) a change requires, which objects may be deleted immediately,
+and which ops are repairs (they undo another program's changes). It has no clock or threads and applies
+nothing: the reconciler reports the outcome of the ops.
+
+An object is deleted immediately only if this daemon saw the local record that it belonged to, and then saw
+that record removed. So a daemon that restarts without its records deletes nothing. All other unwanted objects
+are kept until the caller passes ``deletions=True``.
+
+The state is kept by desired_state.py, actual_state.py and local_devices.py. This module compares them.
+"""
+
+import itertools
+from collections.abc import Iterable, Mapping, Sequence, Set
+
+from meshd.core.plan import desired, names, objects
+from meshd.core.plan.changes import kernels, kinds, ops, rowevents
+from meshd.core.plan.changes.actual_state import ActualState
+from meshd.core.plan.changes.desired_state import DesiredState, keep_existing
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.flapping import FlapDetector
+from meshd.core.plan.changes.local_devices import LocalDevices
+from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.host.orphans import orphans
+from meshd.core.plan.objects import Kernel
+from meshd.core.plan.part import (
+    Part,
+)
+from meshd.core.plan.view import View
+from meshd.errors import KernelError
+from meshd.model import Attachment, EndpointId, NetworkId
+
+LARGE_ENDPOINTS = 20_000  # with fewer remote endpoints than this, dumping a VXLAN FDB takes under 0.2 s
+
+
+class KernelCache:
+    """Computes the ops that bring this host's kernel to the desired state, and tracks their outcome."""
+
+    def __init__(self) -> None:
+        self.desired = DesiredState()
+        self._actual = ActualState()
+        self.local = LocalDevices()
+        self.flapping = FlapDetector()  # objects that another program keeps changing
+        # Kernel operations that were refused or postponed since the last full comparison with the kernel.
+        self.failed: dict[ops.Op, KernelError] = {}
+        self.deletions_withheld = (
+            False  # true if unwanted objects were kept because deletions were not allowed
+        )
+
+    @property
+    def have(self) -> Kernel:
+        """The objects that the kernel is believed to have."""
+        return self._actual.kernel
+
+    def compare(
+        self,
+        view: View,
+        found: Kernel,
+        now: float,
+        *,
+        deletions: bool,
+        devices: Mapping[int, str] | None = None,
+    ) -> tuple[list[ops.Op], list[ops.Op]]:
+        """Compare a dump of the kernel's state with the desired state, and return the operations to apply.
+
+        ``found`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
+        the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
+        objects that another program keeps changing.
+        """
+        whole = self.desired.recompute(view, found)
+        before = self._actual.replace(found, whole)
+        self.local.compare(view, whole, found, devices or {}, now)
+        self.deletions_withheld = not deletions and kernels.size(self._actual.unwanted) > 0
+        todo = diff(whole, found, deletions=deletions, gone=self.desired.removed)
+        held = self.flapping.postponed(todo, found, now)
+        self.failed = {op: _flapping(wait) for op, wait in held.items()}
+        todo = [op for op in todo if op not in held]
+        repairs: list[ops.Op] = []
+        # At start-up the cache is empty, so nothing can be recognised as another program's change.
+        if todo and before != Kernel():
+            owed = set(diff(whole, before, deletions=True))
+            repairs = [op for op in todo if op not in owed]
+        self.flapping.note(repairs, found, now)
+        kernels.clear_gradually(before)
+        if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
+            self._actual.share_entries(whole)
+        return todo, repairs
+
+    def unrecorded_devices(self) -> list[str]:
+        """Return the names of containers' devices that exist, but whose endpoint this daemon never knew."""
+        links = self._actual.unwanted.links.items()
+        return [
+            name
+            for name, link in links
+            if objects.made_by_attach(link) and name not in self.desired.removed.links
+        ]
+
+    def handle_entry_events(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
+        """Process events about FDB and neighbour entries that another program has changed.
+
+        Returns the ops that repair the entries, and a flag. If the flag is false, the ops are not enough and
+        the caller must also run ``compare``. After applying the ops, pass them to ``count_repairs``.
+        """
+        todo: dict[ops.Op, None] = {}
+        clear = True
+        for key, told in rows.items():
+            key, told = self._as_displaced_entry(key, told)
+            op, have = (
+                rowevents.desired_put_op(self.desired.parts.values(), key),
+                rowevents.put_op(self.have, key),
+            )
+            if op is None and told.gone:
+                if have is not None:
+                    self.done([rowevents.delete_op(key)], ())
+            elif op is None:
+                # meshd does not want this entry. If it looks like one of meshd's, a full comparison is
+                # needed. Otherwise it belongs to another program and is ignored.
+                clear = clear and told.value is None
+            elif told.value == op.value:
+                self.done([op], ())
+            elif op == have:
+                todo |= dict.fromkeys(rowevents.repair_ops(op, told))
+            else:
+                clear = False
+        held = self.flapping.postponed([*todo], self.have, now)
+        self.failed.update({op: _flapping(wait) for op, wait in held.items()})
+        return [op for op in todo if op not in held], clear
+
+    def count_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
+        """Count repairs of single FDB and neighbour entries, to detect entries that keep being changed."""
+        self.flapping.note(repairs, self.have, now)
+
+    def _as_displaced_entry(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
+        """Translate an event about a MAC that moved to another bridge port into one about meshd's FDB entry.
+
+        Any other event is returned unchanged.
+        """
+        moved = (
+            None if told.gone else rowevents.displaced_entry(self.desired.parts.values(), key, told.bridge)
+        )
+        return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
+
+    def change(
+        self,
+        view: View,
+        networks: Set[NetworkId],
+        endpoints: Mapping[NetworkId, Set[EndpointId]],
+        *,
+        deletions: bool,
+    ) -> list[ops.Op]:
+        """Return the ops needed after records have changed. Ops that already failed are not repeated.
+
+        The ``networks`` are recomputed completely. ``endpoints`` holds the changed endpoints, by network.
+
+        If only remote endpoints changed, only their FDB and neighbour entries are compared. ``view`` may then
+        hold just those endpoints (View.narrow), and the firewall is not examined.
+        """
+        whole = set(networks)
+        for network_id, some in endpoints.items():
+            for id_ in some & view.attachments.keys():
+                if self._attached(network_id, id_, view):
+                    whole.add(network_id)
+            for id_ in (some & self.local.attachments.keys()) - view.attachments.keys():
+                self._detached(self.local.attachments.pop(id_))
+        have = self._actual.kernel
+        view, delta = self.desired.update(view, whole, endpoints, have)
+        self._presume_attached(view, delta.wanted)
+        wanted, actual = self.desired.to_compare(view, delta, have)
+        unwanted = kernels.difference(actual, wanted)
+        kernels.subtract(self._actual.unwanted, wanted)
+        kernels.join(self._actual.unwanted, unwanted)
+        self.deletions_withheld |= not deletions and kernels.size(unwanted) > 0
+        todo = diff(wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed)
+        return [op for op in todo if op not in self.failed] if self.failed else todo
+
+    def _attached(self, network_id: NetworkId, id_: EndpointId, view: View) -> bool:
+        """Note that a local endpoint was attached or changed.
+
+        Failed ops on its device, its network's devices or the firewall may now be retried. Returns whether
+        there were any.
+        """
+        attachment = view.attachments[id_]
+        link = attachment.host_if
+        if self.local.update(id_, view.endpoints.get(id_), attachment):
+            # The attach created a new device, so forget any cached device of the same name.
+            self._actual.drop_devices({link} & self.have.links.keys())
+        concerned = {link, names.vxlan(network_id), names.bridge(network_id)}
+        again = [op for op in self.failed if op.device in concerned or isinstance(op, ops.SetFirewall)]
+        for op in again:
+            del self.failed[op]
+        return bool(again)
+
+    def _detached(self, attachment: Attachment) -> None:
+        for op in [op for op in self.failed if op.device == attachment.host_if]:
+            del self.failed[op]
+
+    def _presume_attached(self, view: View, wanted: Kernel) -> None:
+        """Add local endpoints' devices to the cache: an attach creates the device before the record."""
+        missing = self.local.missing_names(view)
+        for name, link in wanted.links.items():
+            presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
+            if presumed and ops.PutLink(link) not in self.failed:
+                unset = objects.Link(name, "veth", alias="", mtu=0, up=False)
+                self.have.links[name] = unset if link.kind == "veth" else link
+
+    def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
+        """Update the cache with the outcome of ops, in the order in which they were applied."""
+        failures, gone = dict(refused), set[str]()
+        for kind, alike in itertools.groupby(ops.expand_bulk(todo) if failures else todo, type):
+            if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
+                self._actual.record_entries(kind, alike)  # fast path, because there may be 300,000 such ops
+                continue
+            for op in alike:
+                error = failures.get(op) if failures else None
+                if error is None and isinstance(op, ops.DelLink):
+                    gone.add(op.key)
+                elif error is None:
+                    self._actual.record(op, self.desired.parts.values())
+                    if isinstance(op, ops.RenameLink):
+                        self.local.restored(op.new)
+                else:
+                    self.failed[op] = error
+                    if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
+                        # The cache assumed that the attach had created this device, but it may not exist.
+                        self.have.links.pop(op.link.name, None)
+        self._actual.drop_devices(gone)
+
+    def networks(self) -> set[NetworkId]:
+        """Return the networks that have desired state on this host."""
+        return set(self.desired.parts)
+
+    def large_vxlans(self) -> set[str]:
+        """Return the VXLAN devices whose FDB is so large that looking up each MAC is faster than a dump.
+
+        A device qualifies only if all its entries belong to remote endpoints. Each of its MACs is then in the
+        bridge's FDB too.
+        """
+        if self.failed or self._actual.unwanted.fdb:
+            return set()
+        parts = (part for part in self.desired.parts.values() if not (part.broadcast or part.has_services))
+        return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS}
+
+    def inspect(
+        self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump
+    ) -> dict[str, list[objects.Finding]]:
+        """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
+
+        ``parts`` is the result of desired_parts(view), and its entries are emptied. The cached state is not
+        used for the comparison, because it may be wrong.
+        """
+        for part in parts.values():
+            if part.unknown:
+                keep_existing(part, dump.ours, view.cluster)
+        refused = {
+            op.named: f"the kernel refused: {error.words or error.what}" if error.errno else error.what
+            for op, error in self.failed.items()
+        }
+        wanted = desired.merged(view, parts)
+        result = findings(wanted, dump, refused, names.table(view.vxlan_port))
+        lost = orphans(view.attachments, view.attachments, dump.devices)
+        why = {kinds.LINK.named(view.attachments[id_].host_if): told for id_, told in lost.items()}
+        result["missing"] = [
+            objects.Finding(one.object, one.what, why.get((one.object, one.what), one.why))
+            for one in result["missing"]
+        ]
+        result["missing"] += [finding for part in parts.values() for finding in part.omitted.values()]
+        for kernel in (dump.ours, *(part.kernel for part in parts.values())):
+            kernels.clear_gradually(kernel)
+        return result
+
+    def counts(self) -> dict[str, int]:
+        """Return how many objects are ``missing`` and ``stale``, as far as is known without a dump."""
+        missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.vanished)
+        return {"missing": missing, "stale": kernels.size(self._actual.unwanted)}
+
+
+def _flapping(wait: float) -> KernelError:
+    return KernelError(f"{kinds.FOUGHT_OVER}; retrying in {wait:.0f} s")

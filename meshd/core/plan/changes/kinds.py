@@ -1,0 +1,100 @@
+"""The kinds of kernel objects: where a Kernel stores each, how it is displayed, and which device it is on.
+
+To add a kind, start here. It also needs ops (ops.py), a place in the order (diff.py) and netlink messages
+(kernel/rows/messages.py). Display names follow ip(8), bridge(8) and nft(8).
+"""
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from meshd.core.plan import elements
+from meshd.core.plan.names import MARK
+from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, Route
+from meshd.model import text_ip, text_mac
+
+Named = tuple[str, str]
+"""A kernel object's display name, such as ("link", "dev mv01234567"). Ops on the object share this name."""
+
+NFT = "nft"
+FOUGHT_OVER = "another program keeps reverting it, so meshd is leaving it alone for now"
+
+
+class Kind(NamedTuple):
+    """One kind of kernel object."""
+
+    table: str  # the field of Kernel that holds these objects
+    word: str  # starts an object's display name, such as "link" or "fdb"
+    text: Callable[[Any], str]  # formats an object's key as the rest of its display name
+    device: Callable[[Any], str] = attrgetter("dev")  # maps an object's key to its device's name, or ""
+    describe_value: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
+
+    def named(self, key: object) -> Named:
+        """Return the name of the object with this key."""
+        return self.word, self.text(key)
+
+    def of(self, kernel: Kernel) -> dict[Any, Any]:
+        """Return the objects of this kind, key -> value."""
+        found: dict[Any, Any] = getattr(kernel, self.table)
+        return found
+
+
+def _route(route: Route) -> str:
+    to = f"/{route.prefix}" if route.prefix else ""
+    table = f" table {route.table}" if route.table else ""
+    if route.via:
+        return f"{text_ip(route.ip)} via {text_ip(route.via)} dev {route.dev}"
+    return f"{text_ip(route.ip)}{to} dev {route.dev}{table} src {text_ip(route.source)}"
+
+
+def _fdb(key: FdbKey) -> str:
+    to = f" dst {text_ip(key.to)}" if key.to else ""
+    return f"{text_mac(key.mac)} dev {key.dev}{to} {key.where}"
+
+
+def _fdb_flags_text(_: FdbKey, target: FdbTarget) -> str:
+    if target.nhid is not None:
+        return f"nhid {target.nhid}"
+    if target.dst is not None:
+        return f"dst {text_ip(target.dst)}"
+    return "permanent" if target.local else "extern_learn"
+
+
+def _element(key: elements.Element) -> str:
+    where = f"{elements.SETS[key.set].family} {MARK} {elements.PREFIX}{key.set}"
+    return f"element {where} {{ {elements.text(key)} }}"
+
+
+def _no_device(_: object) -> str:
+    return ""
+
+
+LINK = Kind("links", "link", lambda name: f"dev {name}", str)
+ADDR = Kind("addrs", "addr", lambda addr: f"{text_ip(addr.ip)}/{addr.prefix} dev {addr.dev}")
+ROUTE = Kind("routes", "route", _route)
+NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _no_device)
+FDB = Kind("fdb", "fdb", _fdb, describe_value=_fdb_flags_text)
+NEIGH = Kind(
+    "neigh",
+    "neigh",
+    lambda key: f"{text_ip(key.ip)} dev {key.dev}",
+    describe_value=lambda _, mac: f"lladdr {text_mac(mac)}",
+)
+TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _no_device)
+ELEMENT = Kind("elements", NFT, _element, elements.device, elements.text)
+
+ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
+"""The kinds that the kernel deletes along with their device."""
+
+FIREWALL = TABLES.named("")
+
+
+def in_table(named: Named, table: str) -> Named:
+    """Replace the default nftables table name in an object's display name with ``table``."""
+    word, what = named
+    return word, what.replace(f" {MARK}", f" {table}") if word == NFT else what
+
+
+def text(named: Named, table: str = MARK) -> str:
+    """Format an object's display name as one string, such as ``fdb 02:.. dev mv01234567 self``."""
+    return " ".join(in_table(named, table))

@@ -1,0 +1,657 @@
+"""The rules of the nftables tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd``.
+
+With a non-default VXLAN port, the tables have other names (names.table). The text is constant: networks,
+endpoints, members and published ports are set elements (elements.py). A host loads only the rules in use
+(pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts without an isolation.
+
+Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted below. The reasons, by chain:
+
+``raw``: a packet that has a container's source address but does not arrive through one of meshd's bridges is
+forged, because containers' packets leave the host masqueraded. Strict rp_filter would drop it too, but only
+for IPv4. VXLAN packets are exempt, because chain ``vxlan`` checks their source. The check cannot be in a nat
+chain, which sees only new connections: a forged datagram that matches an existing connection would get
+through.
+
+``loopback``: drops containers' packets to and from 127.0.0.0/8 before conntrack translates replies. This is
+needed because bridges with published ports have route_localnet on.
+
+``forward``: with br_netfilter, this hook also sees bridged frames. Frames within one network are accepted
+first (``same``), unless the network isolates its endpoints. Containers may not reach other hosts' VXLAN and
+gossip ports. After masquerading, their packets would have this host's address, from which other members
+accept VXLAN.
+
+``inward``: packets that are routed into a network. Connections with DNAT are accepted first, so that a
+published port's packets need no further lookup.
+
+``open``: a new connection into a network needs a published port or the operator's own DNAT. Masquerading
+alone does not keep out a LAN host that adds a route. Containers with routed addresses (``--opt routed``) also
+answer pings.
+
+``closed``: an internal network can reach the host's name server, but no other service on the host. On any
+network, the name server's address offers only DNS and the feeds, because other firewalls accept all traffic
+to that address (plan/host/openings.py). Neighbour discovery is allowed so that the name server can be found
+over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's health
+checks need them. Port 0 is accepted because connections to an internal network's service are redirected there
+if the service has no backends, so that the kernel refuses them.
+
+``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
+one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
+Their devices have IPv6 sockets, which VXLAN packets over IPv4 cannot reach. Of this host's processes, only
+the daemon may send such packets to this host, as it does with ICMP errors (hosts/pathlimits.py).
+
+``too_big``: tells the daemon of ICMP errors that lower one of the host's path MTUs, which the tunnel shares
+(hosts/narrowpaths.py). The NFLOG group's number is the VXLAN port, so each cluster on a host has its own.
+
+``prerouting``, ``output``: these run just before other programs' DNAT. If a container is on both a meshd
+network and podman's bridge, podman has a rule for the same port, and at equal priority the table that was
+created last would win.
+
+``postrouting``: a container that reaches a published port on its own network through the host's address is
+masqueraded. Otherwise the reply would go to it directly, untranslated. With br_netfilter, the bridge
+translates the reply and the container keeps its address. clientaddress.py deals with other programs' NAT.
+
+On a Kubernetes network, ``postrouting`` also sees the packets that kube-proxy has translated, which leave
+through the host's own device. With br_netfilter they keep the pod's address, because the bridge can translate
+the replies (set ``unmasqueraded``). Packets from the node itself to pods always get the node's overlay
+address as their source (set ``nodes``). Otherwise they would keep a LAN address, and the backend would reply
+through its own node, bypassing this node's NAT.
+
+``uplink``: makes a published port's replies obey the operator's routing rules, such as ``from HOST_ADDRESS
+lookup 100``. Such a rule normally does not match, because the kernel routes a reply while its source is still
+the container's address. So a connection gets a conntrack label if its replies would leave by a different
+interface than the request arrived on. The chain gives such replies the host's address before they are routed,
+and NAT later writes the same address again. The chain runs late, after other programs' reverse-path filters.
+For IPv4, the bridge must accept packets whose source is a host address (Link.accept_local). Containers could
+abuse that, so chain ``containers`` drops such packets if they are addressed to the host.
+
+``uplink_errors``: if such a reply exceeds the uplink's MTU, the host's ICMP error has the uplink's address as
+its source, and the same routing rule would send it away from the container. So the error gets the client's
+address as its source instead.
+
+``outward``: containers with routed addresses (``routed4``, ``routed6``) are still masqueraded towards
+members. Otherwise a member on the same overlay would drop their packets as forged.
+
+``leaving``: handles TCP segments outside their connection's window, which conntrack treats as invalid and
+does not translate. Only a chain that runs after masquerading can see which packets were translated. This
+extra chain costs 0.2 us per round trip. An invalid segment from a container would leave with the container's
+address, so it is dropped (chain ``bare``). An invalid segment for a container is delivered to the host
+instead. The host's reset would end the container's connection, so the reset is dropped. The incoming segment
+is not dropped, because with asymmetric routes the host's own connections also look invalid.
+
+``tunnelled``: stops local processes from sending VXLAN packets. The kernel's own VXLAN packets pass, because
+their input interface is still the VXLAN device. Packets on a VRF device pass too, because they reach this
+hook a second time with the real device. Packets that this host forwards for other machines pass, because they
+have neither a local source address nor a local socket. Both tests are needed: a process can use any IPv6
+source address (IPV6_FREEBIND).
+
+Rules that every packet passes are ordered by cost. Comparisons come before set lookups (0.2 us each; entering
+a chain takes 0.1 us), so a device name's prefix is tested before the set of names. A frame's source MAC and
+EtherType are loaded together (elements.py). VXLAN packets go through conntrack like all others. Skipping it
+would make a round trip 1 % faster, but a host firewall that accepts UDP 4789 only in state NEW would then
+drop the overlay's traffic.
+
+The kernel reads raw fields (``@nh``, ``@th``) inline, whereas a named field first needs a call that tests the
+protocol. So chains ``loopback`` and ``entering`` have a raw rule that accepts the packets for which no later
+rule would do anything else. A new rule there or in ``leaving`` must take that shortcut into account.
+Never test two adjacent fields with ``!=`` in one rule: nft 1.0.6 merges them into a single, weaker test.
+"""
+
+import functools
+import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+
+from meshd import config
+from meshd.core.plan import clientaddress, linklocal, marks, names
+from meshd.core.plan.claims import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
+from meshd.core.plan.elements import (
+    FIELD_BYTES,
+    SETS,
+    Element,
+    Elements,
+    SetSpec,
+    commands,
+    data,
+    declarations,
+    element,
+    for_ip,
+    virtual,
+)
+from meshd.core.plan.objects import Link
+from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.tunnel import SITE
+from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.model import Endpoint, Network, text_ip
+
+VNI_BYTES = 3
+LINK_LOCAL = bytes.fromhex("fe80000000000000")
+
+_PORT = struct.Struct("!H2x")
+"""Packs a TCP or UDP port as the last field of an nftables set element's key or data.
+
+For a range of ports, the preceding fields then have to be packed only once.
+"""
+
+# The policy's mark bits that a packet still has when it leaves its network. UNMARK clears them.
+_SENDER_BITS = marks.JUDGED_OUT | marks.POD_OUT
+_USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
+_BRIDGES = f'"{names.BRIDGE}*"'
+_ANYBODYS = f"iifname {_BRIDGES}"
+"""An nft condition that matches packets from the containers of any meshd cluster on this host.
+
+With a non-default VXLAN port, there may be a second cluster on this host. Neither cluster's containers may
+reach the other's members with this host's address.
+"""
+
+_INET = """\
+	chain m_raw {
+		type filter hook prerouting priority raw; policy accept;
+		iifname "BRIDGES*" goto m_loopback
+		udp dport VXLAN_PORT accept
+		iif "lo" accept
+		fib saddr oifname @m_ways drop
+	}
+
+	chain m_loopback {
+		@nh,96,8 != 0x7f @nh,128,8 != 0x7f accept comment "no address in 127.0.0.0/8"
+		ip daddr 127.0.0.0/8 iifname @m_bridges drop
+		ip saddr 127.0.0.0/8 iifname @m_bridges drop
+	}
+
+	chain m_clamp {
+		iifname @m_bridges tcp option maxseg size set rt mtu
+		oifname @m_bridges tcp option maxseg size set rt mtu
+	}
+
+	chain m_forward {
+		type filter hook forward priority filter; policy accept;
+		iifname != "BRIDGES*" oifname != "BRIDGES*" accept
+		iifname . oifname @m_same accept
+		tcp flags syn / syn,rst jump m_clamp
+		iifname @m_internal drop
+		oifname @m_internal drop
+		oifname @m_bridges goto m_inward
+		meta mark & SENDER_BITS != 0x00000000 oifname != "BRIDGES*" UNMARK # with POLICY
+		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
+		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
+	}
+
+	chain m_inward {
+		ct status dnat accept
+		iifname @m_bridges goto m_open
+		ct state established,related accept
+		goto m_open
+	}
+
+	chain m_open {
+		ct state established,related ct direction reply ip saddr @m_routed4 accept
+		ct state established,related ct direction reply ip6 saddr @m_routed6 accept
+		ip daddr . meta l4proto . th dport @m_open4 accept
+		ip6 daddr . meta l4proto . th dport @m_open6 accept
+		icmp type echo-request ip daddr @m_routed4 accept
+		icmpv6 type echo-request ip6 daddr @m_routed6 accept
+		drop
+	}
+
+	chain m_input {
+		type filter hook input priority filter; policy accept;
+		iifname "BRIDGES*" goto m_containers
+		udp dport VXLAN_PORT goto m_vxlan
+		icmp type destination-unreachable icmp code frag-needed goto m_too_big
+		icmpv6 type packet-too-big goto m_too_big
+	}
+
+	chain m_too_big {
+		limit rate 100/second log group VXLAN_PORT queue-threshold 1
+	}
+
+	chain m_containers {
+		UNMARK # with POLICY
+		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
+		iifname @m_internal goto m_closed
+		ip daddr NAME_SERVER4 goto m_closed
+		ip6 daddr NAME_SERVER6 goto m_closed
+		udp dport CLOSED_UDP FROM_CONTAINERS drop
+		tcp dport CLOSED_TCP FROM_CONTAINERS drop
+		udp dport VXLAN_PORT goto m_vxlan
+	}
+
+	chain m_closed {
+		ip daddr NAME_SERVER4 meta l4proto { tcp, udp } th dport { 0, NAME_PORT } accept
+		ip6 daddr NAME_SERVER6 meta l4proto { tcp, udp } th dport { 0, NAME_PORT } accept
+		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+		ip daddr NAME_SERVER4 meta l4proto tcp ct direction reply accept
+		ip6 daddr NAME_SERVER6 meta l4proto tcp ct direction reply accept
+		tcp dport FEED_PORT ct label FEED_LABEL accept
+		drop
+	}
+
+	chain m_vxlan {
+		meta mark & VOUCHING_BITS != 0x00000000 @th,96,24 @m_vnis UNVOUCH # with POLICY
+		iif "lo" meta priority PATH_PROBE accept
+		iif "lo" goto m_stranger
+		ip saddr @m_members4 accept
+		iifname "TUNNEL*" accept
+		@th,96,24 @m_encrypted drop
+		ip6 saddr @m_members6 accept
+		goto m_stranger
+	}
+
+	chain m_stranger {
+		@th,96,24 @m_vnis drop
+	}
+
+	chain m_prerouting {
+		type nat hook prerouting priority dstnat - 1; policy accept;
+		fib daddr type local jump m_published # with PUBLISHED
+	}
+
+	chain m_uplink {
+		type filter hook prerouting priority 200; policy accept;
+		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch # with POLICY
+		ct status dnat goto m_translated # with UPLINKS
+	}
+
+	chain m_translated {
+		ct state new iifname != "BRIDGES*" fib saddr . iif oif missing ct label set UPLINK_LABEL
+		ct direction reply ct label UPLINK_LABEL ip saddr . ip saddr @m_selves4 \
+ip saddr set ct original ip daddr
+		ct direction reply ct label UPLINK_LABEL ip6 saddr . ip6 saddr @m_selves6 \
+ip6 saddr set ct original ip6 daddr
+	}
+
+	chain m_uplink_errors {
+		type filter hook output priority -110; policy accept;
+		meta mark & SENDER_BITS != 0x00000000 udp dport VXLAN_PORT @th,96,24 @m_vnis UNMARK # with POLICY
+		ct state related ct direction original ct label UPLINK_LABEL goto m_from_client # with UPLINKS
+	}
+
+	chain m_from_client {
+		ip saddr set ct original ip saddr
+		ip6 saddr set ct original ip6 saddr
+	}
+
+	chain m_output {
+		type nat hook output priority -101; policy accept;
+		fib daddr type local jump m_published # with PUBLISHED
+	}
+
+	chain m_published {
+		ip6 daddr ::1 return
+		meta l4proto { tcp, udp, sctp } dnat ip to ip daddr . meta l4proto . th dport map @m_publish4
+		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } \
+dnat ip to meta l4proto . th dport map @m_everywhere4
+		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @m_publish6
+		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } \
+dnat ip6 to meta l4proto . th dport map @m_everywhere6
+	}
+
+	chain m_postrouting {
+		type nat hook postrouting priority srcnat; policy accept;
+		oifname != @m_unmasqueraded iifname . oifname @m_same ct status dnat masquerade
+		oifname @m_nodes fib saddr type local masquerade
+		iifname . oifname @m_apart ct status dnat masquerade
+		ip saddr . ip daddr @m_selves4 masquerade
+		ip6 saddr . ip6 daddr @m_selves6 masquerade
+		oifname @m_bridges ip saddr 127.0.0.0/8 masquerade
+		iifname @m_bridges oifname != @m_bridges goto m_outward
+	}
+
+	chain m_outward {
+		ip daddr @m_members4 masquerade
+		ip6 daddr @m_members6 masquerade
+		ip saddr @m_routed4 accept
+		ip6 saddr @m_routed6 accept
+		masquerade
+	}
+
+	chain m_leaving {
+		type filter hook postrouting priority srcnat + 10; policy accept;
+		oifname "BRIDGES*" jump m_entering
+		udp dport VXLAN_PORT goto m_tunnelled
+		tcp flags == rst ct state invalid fib saddr type local drop
+		iifname != "BRIDGES*" accept
+		ct status snat,dnat accept
+		iifname @m_bridges oifname != @m_bridges goto m_bare
+	}
+
+	chain m_bare {
+		ip saddr @m_routed4 accept
+		ip6 saddr @m_routed6 accept
+		drop
+	}
+
+	chain m_tunnelled {
+		meta iifkind "vxlan" accept
+		meta iifkind "vrf" accept
+		meta oifkind "vrf" accept
+		oif "lo" accept
+		oifname "BRIDGES*" accept
+		meta priority PATH_PROBE accept
+		fib saddr type local drop
+		meta skuid >= 0 drop
+	}
+"""
+"""The inet table's chains, formatted as ``nft list`` 1.0.6 prints them so that a listing is easy to diff."""
+
+_IP6 = """\
+	chain m_encrypted {
+		type filter hook postrouting priority raw; policy accept;
+		ip6 saddr TUNNEL_SITE meta l4proto udp oifname != "TUNNEL*" drop
+	}
+"""
+"""The firewall rule that lets encrypted networks' VXLAN packets leave only through WireGuard.
+
+The rule runs after the last routing decision and before source NAT, so it matches even if another program has
+changed the route, the destination or the port. It needs no set element. It has its own table so that IPv4
+packets skip it.
+"""
+
+_BRIDGE = """\
+	chain m_prerouting {
+		type filter hook prerouting priority filter; policy accept;
+		ether type ip6 iifname "VXLANS*" goto m_remote_ip6 # with @m_scopes
+		iifname != "PORTS*" accept
+		iifname . @ll,48,64 . @nh,96,32 @m_ips4 goto m_container_ip
+		iifname . @ll,48,64 . @nh,64,128 @m_ips6 goto m_container_ip6
+		ether type ip6 goto m_unspecified
+		ether type arp goto m_container_arp
+		goto m_other
+	}
+
+	chain m_forward {
+		type filter hook forward priority filter; policy accept;
+		meta pkttype != other iifname . oifname @m_loops meta pkttype { broadcast, multicast } drop
+	}
+
+	chain m_container_ip {
+		meta l4proto != udp accept
+		th sport 67 iifname != @m_dhcp drop
+		th dport 68 iifname != @m_dhcp drop
+	}
+
+	chain m_container_ip6 {
+		meta l4proto tcp accept
+		meta l4proto udp goto m_container_udp6
+		icmpv6 type nd-router-advert iifname @m_advertising accept
+		icmpv6 type { nd-router-advert, nd-redirect } drop
+		icmpv6 type nd-neighbor-advert goto m_target
+	}
+
+	chain m_target {
+		iifname . @th,64,128 @m_targets6 accept
+		goto m_chosen_target
+	}
+
+	chain m_container_udp6 {
+		th sport 547 iifname != @m_dhcp drop
+		th dport 546 iifname != @m_dhcp drop
+	}
+
+	chain m_unspecified {
+		ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . ether saddr @m_macs goto m_target
+		ip6 saddr fe80::/64 iifname . ether saddr @m_macs goto m_link_local
+		goto m_other
+	}
+
+	chain m_link_local {
+		jump m_chosen_source
+		goto m_container_ip6
+	}
+
+	chain m_container_arp {
+		iifname . ether saddr != @m_macs goto m_other
+		iifname . arp saddr ether != @m_macs drop
+		arp saddr ip 0.0.0.0 accept
+		iifname . arp saddr ip @m_targets4 accept
+		drop
+	}
+
+	chain m_other {
+		iifname @m_ports goto m_foreign
+		iifname @m_own notrack
+	}
+
+	chain m_foreign {
+		ip saddr 0.0.0.0 drop
+		icmp type redirect drop
+		ip daddr NAME_SERVER4 drop
+		ip6 daddr NAME_SERVER6 drop
+		th dport 53 meta priority set FORWARDED_QUERY
+		ether type ip iifname . ether saddr @m_forwarding goto m_container_ip
+		ip6 saddr { ::, fe80::/10 } drop
+		icmpv6 type { nd-router-solicit, nd-router-advert, \
+nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
+		ether type ip6 iifname . ether saddr @m_forwarding goto m_container_ip6
+		drop
+	}
+"""
+"""The chains of the nftables table ``bridge meshd``, which restrict what containers may send.
+
+An IPv4 packet costs one set lookup if it comes from a container, and none if it comes from a VXLAN device.
+
+Frames that are neither ARP nor IP are dropped. That includes VLAN-tagged frames, whose payload would go
+unchecked.
+
+A container that is allowed to forward (chain ``foreign``) must still use its own addresses in traffic that
+routers never forward: ARP, neighbour discovery, redirects, and packets with an unspecified or link-local
+source. It also cannot pose as another container to the name server. linklocal.py has the chains for
+link-local addresses that containers choose.
+
+Chain ``target`` checks the target address of neighbour discovery. The check has its own chain because nft
+1.0.9 and later list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then
+refuse their own listing: a saved ruleset would not load.
+"""
+
+FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
+"""Maps an IP address's length in bytes to its EtherType, which the rules match along with the source MAC."""
+
+
+@functools.cache
+def render(*, gossip_port: int, vxlan_port: int) -> str:
+    """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
+    usual = vxlan_port == config.VXLAN_PORT
+    says = {
+        "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
+        "CLOSED_UDP": _ports({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
+        "CLOSED_TCP": _ports({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
+        "VXLAN_PORT": str(vxlan_port),
+        "POLICY": "inet _policy, inet _podpolicy, inet _kubeproxy",
+        "UPLINKS": "inet _uplinks, @m_selves4, @m_selves6",
+        "PUBLISHED": "@m_publish4, @m_publish6, @m_everywhere4, @m_everywhere6",
+        "BRIDGES": names.BRIDGE,
+        "UPLINK_LABEL": str(UPLINK_LABEL),
+        "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
+        "UNVOUCH": marks.clearing(clientaddress.VOUCHING_BITS),
+        "SENDER_BITS": f"{_SENDER_BITS:#010x}",
+        "UNMARK": marks.clearing(_SENDER_BITS),
+        "FEED_PORT": str(names.FEED_PORT),
+        "FEED_LABEL": str(FEED_LABEL),
+        "TUNNEL": names.TUNNEL,
+        "NAME_SERVER4": names.NAME_SERVERS[0],
+        "NAME_SERVER6": names.NAME_SERVERS[1],
+        "NAME_PORT": str(names.NAME_PORT),
+        "FORWARDED_QUERY": FORWARDED_QUERY,
+        "PATH_PROBE": PATH_PROBE,
+        "PORTS": names.VETH,
+        "VXLANS": names.VXLAN,
+        "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
+        "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
+    }
+    inet, bridge, ip6 = (
+        functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
+        for rules in (f"{_INET}\n{clientaddress.RULES}", f"{_BRIDGE}\n{linklocal.RULES}", _IP6)
+    )
+    table = names.table(vxlan_port)
+    return "\n".join(
+        f"table {family} {table} {{\n" + "\n".join(declarations(family)) + "\n" + text + "}"
+        for family, text in (("inet", inet), ("bridge", bridge), ("ip6", ip6))
+    ) + "\n"  # fmt: skip
+
+
+def _ports(numbers: Set[int]) -> str:
+    listed = sorted(numbers)
+    return "{ " + ", ".join(map(str, listed)) + " }" if listed[1:] else str(listed[0])
+
+
+def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS) -> str:
+    """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
+    return text + commands(elements, table, sets) if text else ""
+
+
+def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
+    """Return the nftables set elements of a network that has a bridge on this host.
+
+    ``also`` names the network's --host-access device, if any. The host routes packets into the network
+    through that device instead of the bridge.
+    """
+    devices = [name.encode() for name in (bridge, *also)]
+    found = {element(name, device): b"" for name in ("bridges", "ways") for device in devices}
+    within = "apart" if isolates_ports(network) else "same"
+    found |= {element(within, one, other): b"" for one in devices for other in devices}
+    if network.internal:
+        found |= {element("internal", name): b"" for name in devices}
+    if network.driver == "overlay":
+        vni = network.vni.to_bytes(VNI_BYTES, "big")
+        found[element("vnis", vni)] = b""
+        if any(":" in subnet.cidr for subnet in network.subnets):
+            found |= linklocal.scope_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
+        if is_encrypted(network):
+            found[element("encrypted", vni)] = b""
+    return found
+
+
+def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
+    """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
+    sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
+    bridge = element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
+    return dict.fromkeys([bridge, *(element(name, host_device.encode()) for name in sets)], b"")
+
+
+def closed_elements(links: Iterable[Link]) -> Elements:
+    """Return nftables set elements that isolate a network with unknown settings, like an internal one."""
+    found: Elements = {}
+    for link in links:
+        if link.kind == "bridge":
+            found |= network_elements(link.name, _CLOSED)
+        elif link.vxlan is not None:
+            found[element("vnis", link.vxlan.vni.to_bytes(VNI_BYTES, "big"))] = b""
+    return found
+
+
+_CLOSED = Network("closed", "bridge", (), internal=True)
+
+
+def isolates_ports(network: Network) -> bool:
+    """Return whether a network's endpoints may reach only the gateway and beyond, and not each other.
+
+    The bridge forwards nothing between isolated ports. Packets that the gateway would route back into the
+    network are dropped (set ``apart``), unless they go to a published port. With br_netfilter, even a
+    neighbour's published port is unreachable, because the bridge does the translation.
+    """
+    return network.driver == "bridge" and network.options.get("isolate-ports") == "yes"
+
+
+def port_elements(
+    host_if: str, endpoint: Endpoint, also: Sequence[bytes] = (), allowed: Set[str] = frozenset()
+) -> Elements:
+    """Return the nftables set elements that let a local endpoint send from its MAC and IP addresses.
+
+    Those include the IPv6 link-local address that is derived from the MAC.
+
+    ``also`` holds the network's virtual addresses, which any endpoint may use. ``allowed`` holds the
+    endpoint's extra permissions (state/networks/allowed.py).
+    """
+    name, mac = host_if.encode(), endpoint.mac
+    found = {element("ports", name): b"", element("macs", name, mac): b""}
+    ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
+    if any(len(ip) == 16 for ip in endpoint.ips):
+        found |= linklocal.scope_elements(host_if, names.bridge(endpoint.network))
+        ips += [ip for ip in (*endpoint.ips, *also, link_local(mac)) if len(ip) == 16]
+    for ip in ips:
+        found[element(for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
+        found[element(for_ip("targets", ip), name, ip)] = b""
+    if FORWARDING in allowed:
+        found[element("forwarding", name, mac)] = b""
+    for word, which in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
+        if word in allowed:
+            found[element(which, name)] = b""
+    return found
+
+
+def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
+    """Return the nftables set elements that let an endpoint reach its own published ports under br_netfilter.
+
+    The bridge translates such packets and sends them back out of the same bridge port (Port.hairpin). The
+    endpoint would reject packets from its own address, so postrouting masquerades those whose source equals
+    their destination (``selves4``). Broadcast and multicast frames are not sent back (``loops``), because
+    duplicate address detection would receive its own probes.
+    """
+    name = host_if.encode()
+    selves = {element(for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
+    return {element("loops", name, name): b"", **selves}
+
+
+def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
+    """Return the nftables set elements for the bridge port of this host's --host-access endpoint.
+
+    The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
+    has already seen those packets in the host's stack, so br_netfilter must not track them again. The
+    elements with the host's addresses serve only to tell stale_flows.py that the addresses are in use.
+    """
+    name = host_if.encode()
+    own = {element(for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
+    return {element("own", name): b"", **own}
+
+
+def vip_elements(vips: Iterable[bytes]) -> Elements:
+    """Return the nftables set elements that mark packed addresses as virtual: no endpoint owns them."""
+    return {virtual(ip): b"" for ip in vips}
+
+
+def link_local(mac: bytes) -> bytes:
+    """Return the packed link-local address that an interface derives from this MAC (RFC 4291, appendix A)."""
+    return LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:]
+
+
+def published_elements(endpoint: Endpoint) -> Elements:
+    """Return the DNAT map elements for an endpoint's published ports."""
+    publications = parse_known(endpoint.published)
+    return dict(each for one in publications for ip in endpoint.ips for each in _published(one, ip))
+
+
+def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
+    family = 4 if len(ip) == 4 else 6
+    if publication.family not in (0, family):
+        return
+    protocol, port_0 = bytes((publication.protocol,)), bytes(2)
+    if publication.address is None:
+        of = element(f"everywhere{family}", protocol, port_0)
+    else:
+        of = element(f"publish{family}", publication.address, protocol, port_0)
+    key, value = of.key[:-FIELD_BYTES], data(of.set, ip, port_0)[:-FIELD_BYTES]
+    for host_port, port in publication.ports():
+        yield Element(of.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
+
+
+def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
+    """Return the nftables set elements that exempt an endpoint from masquerading (``--opt routed``).
+
+    ``families`` holds the lengths, in bytes, of the addresses that are routed. The endpoint's published ports
+    are also opened on those addresses, except for ports published on one specific host address.
+    """
+    ips = [ip for ip in endpoint.ips if len(ip) in families]
+    found: Elements = {element(for_ip("routed", ip), ip): b"" for ip in ips}
+    for publication in parse_known(endpoint.published) if ips else ():
+        for ip in ips:
+            if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
+                name, protocol = for_ip("open", ip), bytes((publication.protocol,))
+                key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
+                for _, port in publication.ports():
+                    found[Element(name, key + _PORT.pack(port))] = b""
+    return found
+
+
+def member_elements(vteps: Iterable[bytes]) -> Elements:
+    """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
+    return {element(for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -1,0 +1,190 @@
+"""The rules that meshd adds to other programs' firewalls, so that a default drop spares its networks.
+
+An accept rule in meshd's own tables cannot help, because a drop in any chain on a hook is final. The rules
+are in nft's JSON form. They use only what iptables-nft writes itself, because it shows a rule that it cannot
+parse as accepting everything, and would restore it that way.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from meshd.core.plan import marks, names
+from meshd.core.plan.host import defaultdrop, verdicts
+from meshd.core.plan.host.defaultdrop import InsertionPoint, Rules
+from meshd.core.plan.host.remedies import SERVERS
+from meshd.core.plan.host.verdicts import Part, Rule
+
+Hook = Literal["forward", "input", "output"]
+"""On ``forward``, meshd accepts its bridges' packets. On ``input``, it accepts containers' DNS queries. On
+``output``, it accepts the packets that the host sends for services (marks.OWN)."""
+
+COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries|services)")
+"""Matches the comments of the rules of all meshd clusters on this host."""
+
+BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
+_DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
+_DOCKER_ISOLATION = "DOCKER-ISOLATION-STAGE-1"
+_ACCEPT: Part = {"accept": None}
+_DROP: Part = {"drop": None}
+# The mask and value of marks.OWN. The wide mask keeps other programs' marks from matching. Some versions of
+# nft list a mask of leading ones in another form, so it leaves out the first four bits.
+_OWN_MARK = (0x0FFF_F000, marks.OWN)
+
+
+class Addition(NamedTuple):
+    """One of meshd's rules, and its position in another program's table."""
+
+    chain: str
+    before: int | None  # the handle of the next rule that is not meshd's, or None at the end of the chain
+    parts: Sequence[Part]  # the matches and the verdict
+
+
+class Plan(NamedTuple):
+    """The rules that one base chain needs."""
+
+    additions: list[Addition]
+    shared: str = ""  # the chain with the default drop, if rules there would also open something else
+
+
+def comment(hook: Hook, table: str) -> str:
+    """Return the comment that marks the rules of the cluster whose own tables are called ``table``.
+
+    Only one cluster on a host can run the name server, so the rule for DNS queries names none.
+    """
+    if hook == "input":
+        return f"{names.MARK}: queries"
+    return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
+
+
+def plan(
+    base: Mapping[str, Any],
+    rules: Rules,
+    devices: Sequence[str],
+    relay_device: str = "",
+    more_marks: Sequence[tuple[int, int]] = (),
+) -> Plan:
+    """Return the rules that lift a base chain's default drop.
+
+    ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
+    ``more_marks`` has the masks and values of further marks to accept on ``output``.
+    """
+    theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
+    places = defaultdrop.insertion_points(base, theirs)
+    if base["hook"] == "input":
+        exceptions, accepts = [], list(_dns_accepts(base["family"]))
+    elif base["hook"] == "output":
+        exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
+        accepts = list(_own_packets((_OWN_MARK, *more_marks)))
+        places = [place for place in places if not place.shared]
+    elif shared := [place.chain for place in places if place.shared]:
+        return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
+    else:
+        exceptions = [*_docker_bridges(theirs.get(base["name"], ()), devices), *_lookalikes(devices)]
+        accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
+        if relay_device and base["family"] != "ip":
+            accepts.append([*(_interface(way, relay_device) for way in ("iifname", "oifname")), _ACCEPT])
+    return Plan([each for place in places for each in _additions_at(place, exceptions, accepts)])
+
+
+def present(rules: Rules, mark: str) -> dict[int, Addition]:
+    """Return the rules of a table that have the comment ``mark``, by handle, in their order in each chain."""
+    found = {}
+    for chain, own in rules.items():
+        for index, rule in enumerate(own):
+            if rule.get("comment") == mark:
+                before = next((each["handle"] for each in own[index:] if not is_meshd_rule(each)), None)
+                found[rule["handle"]] = Addition(chain, before, verdicts.significant_parts(rule))
+    return found
+
+
+def docker_internal(rules: Rules) -> set[str]:
+    """Return the bridges of the ``--internal`` networks that Docker isolates in a table."""
+    dropped = (
+        parts for parts in map(verdicts.significant_parts, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
+    )
+    return {
+        part["match"]["right"]
+        for parts in dropped
+        for part in parts
+        if verdicts.tested_field(part) == "meta oifname"
+    }
+
+
+def needs_exception(device: str) -> bool:
+    """Return whether meshd's rules have to name another program's device."""
+    return bool(_DOCKER_BRIDGE.fullmatch(device) or names.lookalikes([device]))
+
+
+def is_meshd_rule(rule: Rule) -> bool:
+    """Return whether any meshd cluster on this host has added a rule."""
+    return COMMENT.fullmatch(rule.get("comment", "")) is not None
+
+
+def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
+    """Return whether the operator's own rules accept the packets from meshd's bridges."""
+    packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
+    return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet).accepted
+
+
+def _additions_at(
+    place: InsertionPoint, exceptions: list[list[Part]], accepts: list[list[Part]]
+) -> list[Addition]:
+    only = [] if place.only is None else [place.only]
+    for part in only:
+        if (name := str(part["match"]["right"])) == BRIDGES or names.is_ours(name):
+            return []  # the operator has put meshd's bridges into this zone
+        accepts = [
+            parts for parts in accepts if verdicts.tested_field(parts[0]) != verdicts.tested_field(part)
+        ]
+    wanted = (*exceptions, *accepts) if accepts else ()
+    return [Addition(place.chain, place.before, [*only, *parts]) for parts in wanted]
+
+
+def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
+    """Yield the accept rules for DNS queries.
+
+    They name no port, because meshd's own table lets nothing else through to the name server's address.
+    """
+    for family, server in SERVERS.items():
+        if table_family in ("inet", family):
+            destination = _match({"payload": {"protocol": family, "field": "daddr"}}, server)
+            yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
+
+
+def _own_packets(own_marks: Iterable[tuple[int, int]]) -> Iterator[list[Part]]:
+    """Yield the accept rules for health checks, and for replies to clients that another host forwards."""
+    for mask, value in own_marks:
+        marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
+        yield [_interface("oifname", BRIDGES), marked, _ACCEPT]
+
+
+def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:
+    """Keep the default drop for packets to Docker's bridges.
+
+    Up to Docker 27, nothing else protects the ports that its containers do not publish, and IPv6 has no rules
+    of Docker's at all. A bridge with a name of the operator's choice is known by ``-o BRIDGE -j DOCKER``.
+    """
+    bridges = set(filter(_DOCKER_BRIDGE.fullmatch, devices))
+    for parts in map(verdicts.significant_parts, forward):
+        if (
+            parts[1:] == [{"jump": {"target": "DOCKER"}}]
+            and verdicts.tested_field(parts[0]) == "meta oifname"
+        ):
+            bridges.add(str(parts[0]["match"]["right"]))
+    return [[_interface("iifname", BRIDGES), _interface("oifname", name), _DROP] for name in sorted(bridges)]
+
+
+def _lookalikes(devices: Iterable[str]) -> Iterator[list[Part]]:
+    """Keep the default drop for other programs' devices whose names start like meshd's, such as modem0."""
+    for name in names.lookalikes(devices):
+        yield [_interface("iifname", name), _interface("oifname", BRIDGES, "!="), _DROP]
+        yield [_interface("iifname", BRIDGES, "!="), _interface("oifname", name), _DROP]
+
+
+def _interface(way: str, name: str, op: str = "==") -> Part:
+    return _match({"meta": {"key": way}}, name, op)
+
+
+def _match(left: Part, right: str | int, op: str = "==") -> Part:
+    return {"match": {"op": op, "left": left, "right": right}}

@@ -1,0 +1,365 @@
+"""Lists every kernel resource that meshd claims, and those that well-known other programs use. No I/O.
+
+The numbers are chosen in claims.py, marks.py and names.py, so that an idle daemon need not load these lists.
+Tests fail if two claims overlap, or if a lab's kernel shows a resource that is missing here.
+`make reference` turns the lists into docs/reference/resources.md.
+"""
+
+import enum
+import ipaddress
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from meshd import config
+from meshd.core.plan import claims, marks, names, tunnel
+
+
+class Space(enum.Enum):
+    """A kind of resource. Two claims can collide only within one space."""
+
+    MARK_BITS = "Packet mark bits"
+    NFT_TABLE = "nftables tables"
+    ROUTING_TABLE = "Routing tables"
+    RULE_PRIORITY = "Routing rule priorities"
+    PROTOCOL = "Route and address protocols"
+    METRIC = "Route metrics"
+    TC_PREFERENCE = "tc filter preferences"
+    ZONE = "Conntrack zones"
+    LABEL = "Conntrack labels"
+    LOG_GROUP = "NFLOG groups"
+    PACKET_PRIORITY = "Packet priorities"
+    TTL = "TTLs and hop limits"
+    DEVICE = "Device names"
+    DEVICE_GROUP = "Device groups"
+    PORT = "Ports"
+    ADDRESS = "Addresses"
+
+
+Value = int | range | str
+"""A number or a range of numbers; a mask for mark bits; a CIDR for addresses; a shell pattern for names."""
+
+
+class Claim(NamedTuple):
+    """Resources that one program uses for one purpose."""
+
+    owner: str
+    space: Space
+    value: Value
+    purpose: str
+
+    def overlaps(self, other: Value) -> bool:
+        """Return whether this claim shares a resource with a value of the same space."""
+        own = self.value
+        if isinstance(own, str) or isinstance(other, str):
+            if self.space is Space.ADDRESS:
+                return ipaddress.ip_network(str(own)).overlaps(ipaddress.ip_network(str(other)))
+            return fnmatchcase(str(other), str(own)) or fnmatchcase(str(own), str(other))
+        if isinstance(own, int) and isinstance(other, int):
+            return bool(own & other) if self.space is Space.MARK_BITS else own == other
+        few, many = sorted((range(n, n + 1) if isinstance(n, int) else n for n in (own, other)), key=len)
+        return few.start < many.stop and many.start < few.stop and any(number in many for number in few)
+
+
+class Overlap(NamedTuple):
+    """Resources that meshd knowingly shares with another program, or uses for two purposes."""
+
+    owner: str
+    space: Space
+    value: Value
+    consequence: str
+
+
+def priority(text: str) -> int:
+    """Return the number of a packet priority that is written as nft does, such as "0:35"."""
+    major, minor = text.split(":")
+    return int(major, 16) << 16 | int(minor, 16)
+
+
+def _own(space: Space, *rows: tuple[Value, str]) -> Iterator[Claim]:
+    return (Claim(names.MARK, space, *row) for row in rows)
+
+
+def _of(owner: str, *rows: tuple[Space, Value, str]) -> Iterator[Claim]:
+    return (Claim(owner, *row) for row in rows)
+
+
+def _span(first: int, count: int) -> range:
+    return range(first, first + count)
+
+
+_ID = "?" * names.NAME_HEX
+
+ON_HOST = (
+    *_own(Space.MARK_BITS, *((each.mask, each.purpose.removesuffix(".")) for each in marks.FIELDS)),
+    *_own(Space.MARK_BITS, (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet")),
+    *_own(
+        Space.NFT_TABLE,
+        ("meshd", "Isolation of networks, source checks, NAT and endpoints' published ports"),
+        ("meshd_acceleration", "Keeps the samples of accelerated flows out of conntrack"),
+        ("meshd_access", "Lets --host-access networks pass strict reverse-path rules"),
+        ("meshd_clamp", "Fits packets to paths with a small MTU"),
+        ("meshd_closing", "Lets connections that were accelerated close behind a stateful firewall"),
+        ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
+        ("meshd_feeds", "Opens the feeds to containers"),
+        ("meshd_handover", "Keeps the policy working for a rollback, while the daemon is stopped"),
+        ("meshd_kubeproxy", "Lets the policy see through kube-proxy's NAT"),
+        ("meshd_lan", "Announces and yields services' LAN addresses"),
+        ("meshd_ledger", "Lists the policy's records, to detect a restored backup"),
+        ("meshd_liveness", "Detects whether a silent host's backends still send"),
+        ("meshd_names", "Redirects DNS queries to the name server"),
+        ("meshd_podpolicy", "Kubernetes NetworkPolicy"),
+        ("meshd_policy", "Network policy"),
+        ("meshd_probes", "Probes of the paths to other hosts"),
+        ("meshd_published", "Clients that another host forwards to a local backend"),
+        ("meshd_relay", "Limits what a relay forwards"),
+        ("meshd_services", "Load balancing"),
+        ("meshd_timeouts", "Conntrack timeouts of half-closed connections"),
+        ("meshd_transit", "Limits IP forwarding to meshd's networks"),
+        ("meshd_uplinks", "Published ports on a second uplink"),
+        ("meshd_watch_*", "Follows the probes of a running `meshctl trace`"),
+    ),
+    *_own(
+        Space.ROUTING_TABLE,
+        (claims.NAME_TABLE, "Routes into internal networks, for DNS replies and services"),
+        (claims.RECEIVED_TABLE, "MTUs for received IPv4 packets"),
+        (_span(claims.FIRST_TUNNEL_TABLE, 1 << 16), "MTUs of paths to hosts: the first plus the VXLAN port"),
+        (claims.RETURN_TABLES, "The way back to forwarded clients, one table per network"),
+        (claims.ACCESS_TABLES, "The way back to containers, one table per --host-access network"),
+        (claims.HANDOVER_TABLES, "A few of these replace the previous two kinds while the daemon is stopped"),
+    ),
+    *_own(
+        Space.RULE_PRIORITY,
+        (claims.EARLY_RULE_PRIORITIES, "Copies of meshd's rules, ahead of a VPN that started later"),
+        (claims.RULE_PRIORITY, "The rules for meshd's routing tables, and for its WireGuard tunnel"),
+        (claims.FLUSH_RULE_PRIORITY, "A rule that exists for a moment, to invalidate cached routes"),
+    ),
+    *_own(
+        Space.PROTOCOL,
+        (claims.ROUTE_PROTOCOL, "Networks' routes and addresses"),
+        (claims.LAN_ADDRESS_PROTOCOL, "Services' LAN addresses"),
+    ),
+    *_own(
+        Space.METRIC,
+        (claims.LIMIT_METRIC, "Routes to endpoints behind a path with a small MTU"),
+        (claims.ROUTE_METRIC, "Routes into networks"),
+        (claims.FALLBACK_METRIC, "Routes that discard encrypted networks' packets while the tunnel is down"),
+    ),
+    *_own(
+        Space.TC_PREFERENCE,
+        (claims.BARRIER_PREFERENCE, "Keeps isolated endpoints closed if nftables is flushed"),
+        (claims.SECOND_PASS_PREFERENCE, "Passes frames for a path with a small MTU through the bridge again"),
+        (claims.ACCELERATION_PREFERENCE, "Acceleration, also on the host's own interface"),
+    ),
+    *_own(
+        Space.ZONE,
+        (claims.ENTRY_ZONES, "Clients that other hosts forward, one zone per host"),
+        (claims.DNS_ZONE, "Redirected DNS queries"),
+        (claims.REFUSAL_ZONE, "Denied packets that get an error as their answer"),
+    ),
+    *_own(
+        Space.LABEL,
+        (claims.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
+        (claims.FEED_LABEL, "Connections to the feeds"),
+        (claims.UPLINK_LABEL, "Connections through a second uplink"),
+    ),
+    *_own(
+        Space.LOG_GROUP,
+        (config.VXLAN_PORT, "Reports oversized packets. The number follows `[vxlan] port`"),
+        (claims.CONNECTION_LOG_GROUP, "Reports the connections that the policy tracks"),
+    ),
+    *_own(
+        Space.PACKET_PRIORITY,
+        (range(1, 9), "Intermediate results and counters of the policy"),
+        (priority(claims.FORWARDED_QUERY), "A DNS query that a container forwards"),
+        (claims.HEALTH_CHECK_PRIORITY, "A health check"),
+        (priority(claims.ACCEPTED_OUT), "A packet that the sender's policy has accepted"),
+        (priority(claims.REFUSED), "A denied packet that gets an error as its answer"),
+        (priority(claims.UNJUDGED), "A packet that enters the policy while the daemon is stopped"),
+        (priority(claims.DEFERRED), "A pod's packet whose verdict waits for kube-proxy"),
+        (priority(claims.DEFERRED_TRACKED), "Such a packet, if kube-proxy has not translated it"),
+        (priority(claims.DEFERRED_TRANSLATED), "Such a packet, if kube-proxy has translated it"),
+        (priority(claims.FROM_NODE), "A packet from a Kubernetes node to a pod"),
+        (claims.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
+        (priority(claims.PATH_PROBE), "A probe of the path to another host"),
+        (claims.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
+        (claims.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
+        (_span(claims.FIRST_QUERY_LABEL, 1 << 24), "A DNS query from a port of Docker's own bridges"),
+    ),
+    *_own(
+        Space.TTL,
+        (claims.OWN_CALL_TTL, "A pod's call to itself through a Kubernetes Service"),
+        (claims.MASQUERADED_TTL, "A client that another program has masqueraded"),
+        (claims.MASQUERADED_TTL + 1, "Replaces these two on a node's own packets to pods"),
+    ),
+    *_own(
+        Space.DEVICE,
+        (names.BRIDGE + _ID, "A network's bridge"),
+        (names.HOST + _ID, "The host's interface on an overlay with --host-access"),
+        (names.SHIM + _ID, "The host's interface on a macvlan or ipvlan network with --host-access"),
+        (names.VXLAN + _ID, "An overlay's VXLAN device"),
+        (names.VETH + _ID, "An endpoint's bridge port"),
+        (names.PEER + _ID, "An endpoint's veth, until it moves into the container"),
+        (names.CONTAINER_DEVICE + _ID, "An endpoint's macvlan or ipvlan device, until it moves"),
+        (names.TUNNEL + _ID, "The WireGuard tunnel"),
+        (names.SINK + _ID, "Discards the tunnel's packets while it is down"),
+        ("wgc" + _ID, "A WireGuard client's device, until it moves into its namespace"),
+    ),
+    *_own(Space.DEVICE_GROUP, (claims.DELETION_GROUPS, "Devices that are being deleted join a random one")),
+    *_own(
+        Space.PORT,
+        (config.VXLAN_PORT, "VXLAN (UDP)"),
+        (config.GOSSIP_PORT, "Gossip (UDP and TCP)"),
+        (names.NAME_PORT, "The name server (UDP and TCP), on its own addresses"),
+        (names.FEED_PORT, "The feeds (TCP), on the name server's addresses"),
+        (config.METRICS_PORT, "Metrics (TCP), if turned on"),
+        (config.WIREGUARD_PORT, "WireGuard between hosts (UDP)"),
+        (claims.CLIENT_PORTS, "WireGuard clients (UDP), one port each"),
+    ),
+    *_own(
+        Space.ADDRESS,
+        *((address, "The name server") for address in names.NAME_SERVERS),
+        *((pool, "The default pool for networks' subnets") for pool in config.PoolSettings().v4),
+        (f"{ipaddress.IPv6Address(tunnel.SITE + bytes(10))}/48", "Hosts' addresses inside the tunnel"),
+    ),
+)
+
+IN_CONTAINERS = (
+    *_own(
+        Space.NFT_TABLE,
+        ("meshd_names_*", "Redirects a Docker container's DNS queries. Its number is also a conntrack zone"),
+        ("meshctl_watch_*", "Follows the probes of a running `meshctl trace`"),
+    ),
+    *_own(Space.ROUTING_TABLE, (_span(claims.FIRST_CONTAINER_TABLE, 1 << 24), "One table per interface")),
+    *_own(Space.RULE_PRIORITY, (claims.CONTAINER_RULE_PRIORITIES, "Source routing with several interfaces")),
+    *_own(Space.PACKET_PRIORITY, (claims.DOCKER_QUERY_PRIORITY, "A DNS query that goes on to Docker")),
+)
+
+NEIGHBOURS = (
+    *_of(
+        "iptables-nft",
+        *((Space.NFT_TABLE, name, "Shared by its users") for name in ("filter", "mangle", "nat", "raw")),
+    ),
+    *_of(
+        "Docker",
+        (Space.DEVICE, "docker*", "Default bridges"),
+        (Space.DEVICE, "br-*", "Networks' bridges"),
+        (Space.DEVICE, "veth*", "Bridge ports"),
+        (Space.ADDRESS, "172.16.0.0/12", "Default pools"),
+        (Space.ADDRESS, "192.168.0.0/16", "Default pools"),
+    ),
+    *_of(
+        "Swarm",
+        (Space.MARK_BITS, 0xD0C4E3, "The whole mark of packets to encrypt"),
+        (Space.PORT, 2377, "Management"),
+        (Space.PORT, 4789, "VXLAN"),
+        (Space.PORT, 7946, "Gossip"),
+        (Space.ADDRESS, "10.0.0.0/8", "Default pool"),
+    ),
+    *_of(
+        "podman",
+        (Space.MARK_BITS, 0x2000, "netavark masquerades the packet"),
+        (Space.NFT_TABLE, "netavark", "Firewall and NAT"),
+        (Space.DEVICE, "podman*", "Bridges"),
+        (Space.ADDRESS, "10.88.0.0/15", "The default network, and the first pool"),
+    ),
+    *_of("CNI portmap", (Space.MARK_BITS, 0x2000, "Masquerade the packet")),
+    *_of(
+        "kube-proxy",
+        (Space.MARK_BITS, 0x4000, "Masquerade the packet"),
+        (Space.MARK_BITS, 0x8000, "Drop the packet, in older versions"),
+        (Space.NFT_TABLE, "kube-proxy", "Services in nftables mode"),
+        (Space.DEVICE, "kube-ipvs0", "Services in IPVS mode"),
+        (Space.PORT, range(30000, 32768), "NodePorts"),
+    ),
+    *_of(
+        "Tailscale",
+        (Space.MARK_BITS, 0xFF_0000, "Forwarded packets, and its own"),
+        (Space.ROUTING_TABLE, 52, "Routes into the tailnet"),
+        (Space.RULE_PRIORITY, range(5200, 5300), "Routing into the tailnet"),
+        (Space.DEVICE, "tailscale*", "The tunnel"),
+        (Space.PORT, 41641, "WireGuard"),
+        (Space.ADDRESS, "100.64.0.0/10", "The tailnet"),
+        (Space.ADDRESS, "fd7a:115c:a1e0::/48", "The tailnet"),
+    ),
+    *_of(
+        "wg-quick",
+        (Space.MARK_BITS, 51820, "The whole mark of a full tunnel's encrypted packets"),
+        (Space.NFT_TABLE, "wg-quick-*", "Restores that mark on replies"),
+        (Space.ROUTING_TABLE, 51820, "A full tunnel's default route"),
+        (Space.RULE_PRIORITY, range(32764, 32766), "A full tunnel, if it starts before meshd"),
+        (Space.RULE_PRIORITY, range(51, 53), "A full tunnel, if it starts after meshd"),
+        (Space.PORT, 51820, "WireGuard, by convention"),
+    ),
+    *_of("firewalld", (Space.NFT_TABLE, "firewalld*", "The firewall")),
+    *_of(
+        "Calico",
+        (Space.MARK_BITS, 0xFFFF_0000, "Policy verdicts and endpoint numbers"),
+        (Space.ROUTING_TABLE, range(1, 251), "Reserved for its routes"),
+        (Space.RULE_PRIORITY, 99, "WireGuard"),
+        (Space.PROTOCOL, 80, "Its routes"),
+        (Space.LOG_GROUP, range(1, 4), "Flow and DNS logs"),
+        (Space.DEVICE, "*cali*", "Pods' interfaces, and tunnels"),
+        (Space.PORT, 4789, "VXLAN"),
+    ),
+    *_of(
+        "Cilium",
+        (Space.MARK_BITS, 0x0F00, "The kind of packet"),
+        (Space.MARK_BITS, 0xFFFF_F080, "Node and key numbers, and NodePorts"),
+        (Space.ROUTING_TABLE, range(200, 203), "IPsec, WireGuard and VTEPs"),
+        *((Space.RULE_PRIORITY, each, "Encryption, proxy or local routes") for each in (1, 9, 20, 100)),
+        (Space.RULE_PRIORITY, range(109, 113), "NodePorts, egress and VTEPs"),
+        (Space.DEVICE, "cilium_*", "Host and tunnel devices"),
+    ),
+    *_of(
+        "flannel",
+        (Space.NFT_TABLE, "flannel-ipv?", "Forwarding and NAT"),
+        (Space.DEVICE, "flannel*", "Tunnels"),
+        (Space.PORT, 8472, "VXLAN"),
+        (Space.PORT, range(51820, 51822), "WireGuard"),
+        (Space.ADDRESS, "10.244.0.0/16", "Pods"),
+    ),
+    *_of(
+        "systemd-networkd",
+        (Space.NFT_TABLE, "io.systemd.nat", "Masquerading"),
+        (Space.PROTOCOL, 16, "Routes from DHCP"),
+        (Space.METRIC, 1024, "Routes from DHCP"),
+    ),
+    *_of("FRR", (Space.PROTOCOL, 11, "zebra"), (Space.PROTOCOL, range(186, 199), "One per routing protocol")),
+    *_of("BIRD", (Space.PROTOCOL, 12, "Its routes")),
+    *_of("keepalived", (Space.PROTOCOL, 18, "Its routes")),
+    *_of(
+        "libvirt",
+        (Space.NFT_TABLE, "libvirt_network", "Firewall and NAT"),
+        (Space.DEVICE, "virbr*", "Bridges"),
+    ),
+)
+"""What other programs use with their default settings."""
+
+_SHARED_PORT = "Overlays cannot share a VNI, and each program's firewall rules can drop the other's packets. "
+_SHARED_PORT += "Set another `[vxlan] port`"
+_SHARED_POOL = "A network can get a subnet that the other program uses later. Set another `[pools] v4`"
+_SHARED_BITS = (
+    "Either program can misread or clear the other's bits, and so drop or accept a packet wrongly. "
+)
+
+OVERLAPS = (
+    Overlap(names.MARK, Space.ZONE, claims.DNS_ZONE, "None: no host is given this zone"),
+    Overlap(names.MARK, Space.ZONE, claims.REFUSAL_ZONE, "None: no host is given this zone"),
+    Overlap("wg-quick", Space.RULE_PRIORITY, range(51, 53), "None: meshd's copies take a lower number"),
+    Overlap(
+        "Tailscale", Space.MARK_BITS, marks.POD_VERDICT, "None: it is in Tailscale's mask, but never set"
+    ),
+    Overlap("Swarm", Space.MARK_BITS, marks.POD_VERDICT, "None: Swarm marks only its own VXLAN packets"),
+    Overlap("Calico", Space.MARK_BITS, 0xBF80_0000, _SHARED_BITS + "Leave them out of `iptablesMarkMask`"),
+    Overlap("Cilium", Space.MARK_BITS, 0xBF80_1000, _SHARED_BITS + "Use separate hosts"),
+    Overlap("Calico", Space.PORT, 4789, _SHARED_PORT),
+    Overlap("Swarm", Space.PORT, 4789, _SHARED_PORT),
+    Overlap("Swarm", Space.ADDRESS, "10.128.0.0/9", _SHARED_POOL),
+    Overlap("flannel", Space.ADDRESS, "10.244.0.0/16", _SHARED_POOL),
+)
+
+
+def is_claimed(space: Space, value: Value) -> bool:
+    """Return whether meshd claims a resource on the host."""
+    return any(each.space is space and each.overlaps(value) for each in ON_HOST)

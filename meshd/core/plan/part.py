@@ -1,0 +1,305 @@
+"""One network's part of the desired kernel state, updated endpoint by endpoint.
+
+A remote endpoint has an FDB entry in the VXLAN device (MAC -> host), an FDB entry in the bridge (MAC -> VXLAN
+device; the bridge answers ARP only for MACs that it knows), and a neighbour entry for each address. An
+endpoint that this host cannot reach has no entries and is reported instead.
+
+This module must not depend on device settings or on the kernel's actual state.
+"""
+
+import ipaddress
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from meshd.core.plan import names, tunnel
+from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
+from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.core.plan.view import View
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Service, text_ip
+
+WHY_HOST_UNKNOWN = "host unknown yet: its record has not arrived, so its VXLAN address is not known"
+WHY_FAMILY = (
+    "its host's VXLAN address is in a different IP family from this host's, and one VXLAN device cannot "
+    "serve both"
+)
+WHY_INDIRECT = "NAT or a relay is between its host and this one, and only encrypted networks can cross those"
+WHY_TAKEN = (
+    "another endpoint of this network has the same address or MAC and keeps the FDB and neighbour entries: "
+    "detach one of the two and attach it again"
+)
+
+
+_ON_BRIDGE = FdbTarget()
+
+
+class Part(msgspec.Struct):
+    """The desired kernel objects of one network, and the bookkeeping to update them incrementally."""
+
+    id: NetworkId
+    kernel: Kernel = msgspec.field(default_factory=Kernel)
+    # Why an endpoint has no FDB and neighbour entries, by its id. If the whole network cannot be programmed,
+    # the key is the network's id.
+    omitted: dict[bytes, Finding] = {}
+    # Endpoints whose address or MAC another endpoint has. Remote ones get no FDB and neighbour entries.
+    disputed: set[EndpointId] = set()
+    unknown: bool = False  # a record that the network needs is missing, so its kernel objects are left alone
+    # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Remote endpoints'
+    # MACs and addresses are looked up in the FDB and neighbour entries instead.
+    claims: dict[bytes, EndpointId] = {}
+    # The network's desired objects that belong to no endpoint, such as the bridge and the VXLAN device.
+    devices: Kernel = msgspec.field(default_factory=Kernel)
+    local_objects: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
+    host_access: set[EndpointId] = (
+        set()
+    )  # endpoints that connect the host itself to the network (--host-access)
+    publishing: set[EndpointId] = set()  # local endpoints that publish ports
+    local: dict[EndpointId, Endpoint] = {}
+    remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have FDB and neighbour entries
+    remote_counts: dict[
+        HostId, int
+    ] = {}  # for each remote host, how many of its endpoints have FDB entries here
+    broadcast: bool = False  # broadcast and multicast frames are copied to each remote host with an endpoint
+    vteps: dict[HostId, bytes] = {}  # the VTEP of each remote host that gets copies of broadcast frames
+    has_services: bool = False  # the network has services
+    services: dict[bytes, Kernel] = {}  # service id -> the service's desired neighbour entries and route
+    device: str = ""
+    bridge: str = ""
+
+    def __post_init__(self) -> None:
+        self.device, self.bridge = names.vxlan(self.id), names.bridge(self.id)
+
+
+def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
+    """Add a local endpoint and claim its MAC and addresses.
+
+    A local endpoint wins any conflict with a remote one, because the local container's interface stays up and
+    keeps using the address.
+    """
+    part.local[id_] = endpoint
+    for claim in (endpoint.mac, *endpoint.ips):
+        if part.claims.setdefault(claim, id_) != id_:
+            part.disputed.add(id_)
+
+
+def remove_local(part: Part, id_: EndpointId) -> None:
+    """Remove a local endpoint, and stop reserving its MAC and addresses."""
+    endpoint = part.local.pop(id_)
+    part.disputed.discard(id_)
+    part.host_access.discard(id_)
+    part.publishing.discard(id_)
+    for claim in (endpoint.mac, *endpoint.ips):
+        if part.claims.get(claim) == id_:
+            del part.claims[claim]
+
+
+def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
+    """Add a new remote endpoint's FDB and neighbour entries, or note in ``part.omitted`` why it gets none.
+
+    Local endpoints are ignored.
+    """
+    target = _target(part, view, endpoint.host)
+    if target is None:
+        return
+    if isinstance(target, str):
+        _omit(part, id_, endpoint, target)
+    elif _is_taken(part, id_, endpoint):
+        _omit(part, id_, endpoint, WHY_TAKEN)
+        part.disputed.add(id_)
+    else:
+        _add_rows(part, {id_: endpoint}, {endpoint.host: target})
+
+
+def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
+    """Add the FDB and neighbour entries of all remote endpoints, for a network that has none yet.
+
+    If two endpoints have the same MAC or address, the lower id wins. The result must not depend on the order
+    in which their records arrived.
+    """
+    hosts = {of.host for of in endpoints.values()}
+    targets = {host: to for host in hosts if isinstance(to := _target(part, view, host), FdbTarget)}
+    together = {id_: of for id_, of in endpoints.items() if of.host in targets}
+    without = [id_ for id_, of in endpoints.items() if of.host not in targets]
+    rivals = sorted(_conflicting_endpoints(part, together))
+    for id_ in rivals:
+        del together[id_]
+    _add_rows(part, together, targets)
+    for id_ in (*without, *rivals):
+        add_remote(part, view, id_, endpoints[id_])
+
+
+def _conflicting_endpoints(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
+    """Return the endpoints that share a MAC or address with each other or with a local endpoint."""
+    seen, twice = set(part.claims), set[bytes]()
+    for of in endpoints.values():
+        for claim in (of.mac, *of.ips):
+            (twice if claim in seen else seen).add(claim)
+    if not twice:
+        return []
+    return [id_ for id_, of in endpoints.items() if not twice.isdisjoint((of.mac, *of.ips))]
+
+
+def _add_rows(
+    part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
+) -> None:
+    """Add the endpoints' FDB entries and then their neighbour entries, which is faster than alternating."""
+    fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
+    for of in endpoints.values():
+        fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
+        fdb[FdbKey(device, of.mac, "master")] = _ON_BRIDGE
+        part.remote_counts[of.host] = part.remote_counts.get(of.host, 0) + 1
+    for of in endpoints.values():
+        for ip in of.ips:
+            neigh[NeighKey(bridge, ip)] = of.mac
+    part.remote.update(endpoints)
+    for host, target in targets.items():
+        if part.broadcast and host in part.remote_counts and target.dst is not None:
+            part.vteps[host] = target.dst
+            fdb[_flood_key(part, target.dst)] = target
+
+
+def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
+    """Return the FDB destination for a host's endpoints, or a string that explains why there is none.
+
+    Returns None if they need no entries, because the host is this machine or has been failed for a long time.
+    """
+    facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
+    if facts is None:
+        return WHY_HOST_UNKNOWN
+    if host in view.long_failed:
+        return None
+    indirect = host in view.topology.indirect  # its address may then be a private one of another site
+    if facts.vtep == own_vtep and not indirect:
+        return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
+    if is_encrypted(view.networks[part.id]):
+        return FdbTarget(dst=tunnel.address(view.cluster, host))
+    if len(facts.vtep) != len(own_vtep):
+        return WHY_FAMILY
+    return WHY_INDIRECT if indirect else FdbTarget(dst=facts.vtep)
+
+
+def add_service(part: Part, network: Network, id_: bytes, service: Service) -> Kernel:
+    """Add and return the neighbour entries and the route of a service, except for an endpoint's address."""
+    keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
+    own = Kernel(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
+    if service.published and network.driver == "overlay" and not (network.host_access or network.internal):
+        own.routes = {route: None for key in own.neigh for route in _reply_route(network, key)}
+    part.services[id_] = own
+    part.kernel.neigh.update(own.neigh)
+    part.kernel.routes.update(own.routes)
+    return own
+
+
+def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
+    """Yield the IPv4 route by which a published service's replies enter the tunnel (services/rules.py).
+
+    If a reply is too large for the tunnel, the VXLAN device lowers the path MTU to the reply's destination,
+    unless the route's MTU is locked. That destination may be the tunnel's other end, and then each lost reply
+    would shrink the tunnel further. IPv6 keeps such path MTUs apart by route, and with --host-access the
+    replies lose their route in a veth.
+    """
+    address = ipaddress.ip_address(service.ip)
+    for subnet in network.subnets:
+        if address.version == 4 and subnet.gateway and address in ipaddress.ip_network(subnet.cidr):
+            gateway = ipaddress.ip_address(subnet.gateway).packed
+            yield Route(service.dev, service.ip, gateway, table=tunnel.LOCAL_TABLE, locked=True)
+
+
+def remove_service(part: Part, id_: bytes) -> Kernel:
+    """Remove a service's neighbour entries and route, and return them."""
+    own = part.services.pop(id_, Kernel())
+    for key in own.neigh:
+        del part.kernel.neigh[key]
+    for route in own.routes:
+        del part.kernel.routes[route]
+    return own
+
+
+def add_service_macs(part: Part, view: View) -> None:
+    """Add FDB entries for the MAC that all services share, and for each remote host's forwarding MAC.
+
+    A host sends from its forwarding MAC (``entry_mac``) only when it forwards a published service's traffic.
+    """
+    fdb = part.kernel.fdb
+    fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
+    for host in view.hosts if view.served[part.id] else ():
+        if isinstance(target := _target(part, view, host), FdbTarget):
+            fdb[FdbKey(part.device, entry_mac(host), "self")] = target
+            fdb[FdbKey(part.device, entry_mac(host), "master")] = _ON_BRIDGE
+
+
+def remove_remote(part: Part, id_: EndpointId) -> Kernel:
+    """Remove a remote endpoint's FDB and neighbour entries, and return them."""
+    part.omitted.pop(id_, None)
+    part.disputed.discard(id_)
+    endpoint = part.remote.pop(id_, None)
+    went = Kernel()
+    if endpoint is None:
+        return went
+    for row in _fdb_keys(part, endpoint):
+        went.fdb[row] = part.kernel.fdb.pop(row)
+    for key in _neigh_keys(part, endpoint):
+        went.neigh[key] = part.kernel.neigh.pop(key)
+    part.remote_counts[endpoint.host] -= 1
+    if not part.remote_counts[endpoint.host]:
+        del part.remote_counts[endpoint.host]
+        vtep = part.vteps.pop(endpoint.host, None)
+        if vtep is not None and vtep not in part.vteps.values():
+            for_all = _flood_key(part, vtep)
+            went.fdb[for_all] = part.kernel.fdb.pop(for_all)
+    return went
+
+
+def remote_rows(part: Part, id_: EndpointId) -> Kernel:
+    """Return a remote endpoint's FDB and neighbour entries, if it has any."""
+    rows = Kernel()
+    endpoint = part.remote.get(id_)
+    if endpoint is not None:
+        rows.fdb = {key: part.kernel.fdb[key] for key in _fdb_keys(part, endpoint)}
+        rows.neigh = {key: part.kernel.neigh[key] for key in _neigh_keys(part, endpoint)}
+        vtep = part.vteps.get(endpoint.host)
+        if vtep is not None:
+            rows.fdb[_flood_key(part, vtep)] = FdbTarget(dst=vtep)
+    return rows
+
+
+def has_conflict(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
+    """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
+
+    If so, the caller must recompute the whole network to decide which endpoint keeps the MAC or address.
+    """
+    return bool(part.disputed) or (endpoint is not None and _is_taken(part, id_, endpoint))
+
+
+def _is_taken(part: Part, id_: EndpointId, endpoint: Endpoint) -> bool:
+    """Return whether another endpoint, local or remote, has this endpoint's MAC or one of its addresses."""
+    was = part.remote.get(id_)
+    own = () if was is None else (was.mac, *was.ips)
+    return any(
+        part.claims.get(claim, id_) != id_ or (claim not in own and _has_row(part, claim))
+        for claim in (endpoint.mac, *endpoint.ips)
+    )
+
+
+def _has_row(part: Part, claim: bytes) -> bool:
+    rows = part.kernel
+    return FdbKey(part.device, claim, "self") in rows.fdb or NeighKey(part.bridge, claim) in rows.neigh
+
+
+def _fdb_keys(part: Part, endpoint: Endpoint) -> tuple[FdbKey, FdbKey]:
+    return FdbKey(part.device, endpoint.mac, "self"), FdbKey(part.device, endpoint.mac, "master")
+
+
+def _flood_key(part: Part, vtep: bytes) -> FdbKey:
+    return FdbKey(part.device, BROADCAST, "self", vtep)
+
+
+def _neigh_keys(part: Part, endpoint: Endpoint) -> list[NeighKey]:
+    return [NeighKey(part.bridge, ip) for ip in endpoint.ips]
+
+
+def _omit(part: Part, id_: EndpointId, endpoint: Endpoint, why: str) -> None:
+    ips = ",".join(text_ip(ip) for ip in endpoint.ips)
+    what = f"endpoint {endpoint.name} ({id_.hex()}) {ips} on host {endpoint.host.hex()}"
+    part.omitted[id_] = Finding("endpoint", what, why)

@@ -1,0 +1,105 @@
+"""Anti-entropy: how two hosts whose digests differ find and exchange the difference.
+
+They compare bucket hashes, then the stamps (key and version) in the buckets that differ, and then send the
+records. Small differences use datagrams, and large ones a stream. The functions here only compute the
+messages to send.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from meshd.core.state.store import Store
+from meshd.messages import BUCKET_HASH_BYTES, Buckets, Stamp, Stamps, Want
+from meshd.model import Item, Key
+
+HASHES_PER_MESSAGE = 8192 // BUCKET_HASH_BYTES
+
+
+def bucket_messages(store: Store, count: int) -> list[Buckets]:
+    """Anti-entropy step 1: return this host's hashes of ``count`` buckets, in as few messages as possible."""
+    hashes = store.digests.hashes(count)
+    size = HASHES_PER_MESSAGE * BUCKET_HASH_BYTES
+    return [
+        Buckets(count=count, first=offset // BUCKET_HASH_BYTES, hashes=hashes[offset : offset + size])
+        for offset in range(0, len(hashes), size)
+    ]
+
+
+def differing_buckets(store: Store, theirs: Buckets) -> list[int]:
+    """Return the numbers of the buckets whose hash in a peer's message differs from this host's hash."""
+    width = BUCKET_HASH_BYTES
+    mine = store.digests.hashes(theirs.count)[theirs.first * width :]
+    most = min(len(mine), len(theirs.hashes)) // width
+    both = ((number, slice(number * width, (number + 1) * width)) for number in range(most))
+    return [theirs.first + number for number, at in both if theirs.hashes[at] != mine[at]]
+
+
+def _stored_records(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
+    return filter(None, map(store.lookup, keys))
+
+
+def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
+    """Return the stamp (key and version) of every record in ``buckets``."""
+    items = _stored_records(store, store.digests.keys_in(buckets, count))
+    return [Stamp(item.kind, item.id, item.version) for item in items]
+
+
+def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
+    """Anti-entropy step 2: yield messages with the keys and versions of the records in ``buckets``.
+
+    A message lists at most ``limit`` records, unless a single bucket has more.
+    """
+    held: list[int] = []
+    page: list[Stamp] = []
+    for bucket in buckets:
+        more = stamps(store, [bucket], count)
+        if held and (len(page) + len(more) > limit or len(held) >= limit):
+            yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
+            held, page = [], []
+        held.append(bucket)
+        page += more
+    if held:
+        yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
+
+
+def stamp_messages_if_few(
+    store: Store, buckets: Sequence[int], count: int, *, most_buckets: int, limit: int
+) -> list[Stamps] | None:
+    """Return messages with the keys and versions in ``buckets``, or None if there are too many for UDP.
+
+    The limits are checked first, so that a peer with little state cannot make this host list all its records.
+    """
+    if len(buckets) > most_buckets:
+        return None
+    for bucket in buckets:
+        if sum(1 for _ in islice(store.digests.keys_in([bucket], count), limit + 1)) > limit:
+            return None
+    return list(stamp_messages(store, buckets, count, limit))
+
+
+def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
+    """Anti-entropy step 3: return the records that the sender needs, and the keys of those this host needs.
+
+    A host needs a record if it lacks it or has an older version.
+    """
+    send: list[Item] = []
+    want: list[Key] = []
+    named: set[Key] = set()
+    for stamp in theirs.stamps:
+        key = Key(stamp.kind, stamp.id)
+        named.add(key)
+        mine = store.lookup(key)
+        if mine is None or mine.version < stamp.version:
+            want.append(key)
+        elif mine.version > stamp.version:
+            send.append(mine)
+    buckets = dict.fromkeys(bucket for bucket in theirs.buckets if bucket < theirs.count)
+    send += _stored_records(
+        store, (key for key in store.digests.keys_in(buckets, theirs.count) if key not in named)
+    )
+    return send, want
+
+
+def requested_records(store: Store, want: Want) -> list[Item]:
+    """Return the records that a peer requested, as far as this host has them."""
+    return [*_stored_records(store, map(Key._make, want.keys))]

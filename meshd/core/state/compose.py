@@ -1,0 +1,53 @@
+"""Reads from an endpoint's labels which Compose project and service its container belongs to."""
+
+import functools
+from collections.abc import Iterable, Mapping
+from typing import Generic, NamedTuple, TypeVar
+
+from meshd.core.state.labels import Labels, to_mapping
+
+PROJECT = "com.docker.compose.project"
+SERVICE = "com.docker.compose.service"
+ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
+
+S = TypeVar("S")
+C = TypeVar("C")
+
+
+class Origin(NamedTuple):
+    """A container's place in a Compose application. The names are "" if Compose did not create it."""
+
+    project: str
+    service: str
+    one_off: bool
+
+
+@functools.lru_cache(1024)  # replicas have equal labels
+def origin(labels: Labels) -> Origin:
+    """Return the Compose project and service that an endpoint's labels name."""
+    found = to_mapping(labels)
+    return Origin(found.get(PROJECT, ""), found.get(SERVICE, ""), found.get(ONE_OFF) == "True")
+
+
+class Meaning(NamedTuple, Generic[S, C]):
+    """The services or containers that a short name stands for. At most one of the lists has entries."""
+
+    services: list[S]
+    containers: list[C]
+
+
+def meaning(
+    project: str, services: Mapping[S, bool], containers: Iterable[tuple[C, Labels]]
+) -> Meaning[S, C]:
+    """Choose among the services and containers that have one short name, for a caller in ``project``.
+
+    ``services`` says for each service whether it belongs to other projects. The order of preference is a
+    service that does not, the project's own containers, other projects' services, and any container. DNS,
+    the proxy for Docker's resolver and `meshctl trace` all follow this rule.
+    """
+    if usable := [service for service, foreign in services.items() if not foreign]:
+        return Meaning(usable, [])
+    named = [*containers]
+    if own := [container for container, labels in named if project and origin(labels).project == project]:
+        return Meaning([], own)
+    return Meaning([*services], [] if services else [container for container, _ in named])

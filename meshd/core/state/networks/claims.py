@@ -1,0 +1,67 @@
+"""Lookup tables of the names, VNIs, parent interfaces and subnets that networks use, to avoid scans."""
+
+from collections.abc import Hashable, Iterable, Iterator
+
+from meshd.core.state.indexed import IndexedDict
+from meshd.core.state.networks.lan import own_lan, parent_of
+from meshd.core.state.networks.prefixes import Prefixes, UsedPrefix, parse_used_prefix
+from meshd.model import Network, NetworkId
+
+
+class Claims(IndexedDict[NetworkId, Network]):
+    """All live networks, including those that this host cannot use.
+
+    Subnets of macvlan and ipvlan networks with a ``--parent`` are indexed per parent interface, because LANs
+    behind different parents may use the same subnet.
+    """
+
+    def __init__(self, networks: Iterable[tuple[NetworkId, Network]] = ()) -> None:
+        super().__init__()
+        self._routed, self._on_lans = Prefixes(), Prefixes()
+        self._on_lan: dict[str, Prefixes] = {}
+        for id_, network in networks:
+            self[id_] = network
+
+    def named(self, name: str) -> Iterator[tuple[NetworkId, Network]]:
+        """Yield the networks with this name."""
+        return self._networks("name", name)
+
+    def with_vni(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
+        """Yield the networks with this VNI."""
+        return self._networks("vni", vni)
+
+    def on_parent(self, parent: str) -> Iterator[tuple[NetworkId, Network]]:
+        """Yield the macvlan and ipvlan networks that were created with this parent interface."""
+        return self._networks("parent", parent)
+
+    def prefixes(self, lan: str | None = None) -> list[Prefixes]:
+        """Return the subnets that a new subnet must not overlap.
+
+        Normally these are the subnets of all networks. If ``lan`` names a parent interface (lan.own_lan),
+        subnets behind other parents are left out.
+        """
+        return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
+
+    def _networks(self, *label: Hashable) -> Iterator[tuple[NetworkId, Network]]:
+        return ((id_, self[id_]) for id_ in self._keys_for(label))
+
+    def _add_to_index(self, key: NetworkId, value: Network) -> None:
+        super()._add_to_index(key, value)
+        for prefixes, taken in self._prefix_entries(value):
+            prefixes.add(taken)
+
+    def _remove_from_index(self, key: NetworkId, value: Network) -> None:
+        super()._remove_from_index(key, value)
+        for prefixes, taken in self._prefix_entries(value):
+            prefixes.remove(taken)
+
+    def _index_keys(self, value: Network) -> list[Hashable]:
+        return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
+
+    def _prefix_entries(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
+        """Yield (collection, subnet) for each subnet of ``network`` and each collection that must list it."""
+        lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
+        sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
+        for subnet in network.subnets:
+            if taken := parse_used_prefix(subnet.cidr, f"network {network.name} ({subnet.cidr})"):
+                yield from ((prefixes, taken) for prefixes in sets)

@@ -1,0 +1,107 @@
+"""Chooses a network's VNI, and its MTU from the underlay MTUs that the hosts report."""
+
+import hashlib
+from collections.abc import Mapping
+
+from meshd import config
+from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.encrypted import PADDED_TO, overlay_overhead
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.model import HostFacts, HostId, NetworkId
+
+VNI_MIN = 4096
+MTU_MAX = 65535  # the largest MTU that bridge and veth devices support
+
+
+def plan_vni(
+    network_id: NetworkId, wanted: int | None, networks: Claims, taken: Mapping[int, str] | None = None
+) -> int:
+    """Return the ``wanted`` VNI, or else the first free one, counting up from a hash of the network id.
+
+    ``taken`` maps each VNI that is used outside meshd's networks to a description of its user. Automatic VNIs
+    start at VNI_MIN, above those that people tend to choose.
+
+    Raises BadRequest if ``wanted`` is not between 1 and VNI_MAX, Conflict if it is in use, and Unavailable if
+    all VNIs are in use.
+    """
+    others = taken or {}
+
+    def used(vni: int) -> str | None:
+        return next((f"network {network.name}" for _, network in networks.with_vni(vni)), others.get(vni))
+
+    if wanted is not None:
+        if not 1 <= wanted <= config.VNI_MAX:
+            raise BadRequest(f"vni {wanted} is not between 1 and {config.VNI_MAX}")
+        if (holder := used(wanted)) is not None:
+            raise Conflict(f"vni {wanted} is used by {holder}", "choose another vni, or omit --vni")
+        return wanted
+    count = config.VNI_MAX - VNI_MIN + 1
+    hashed = hashlib.blake2b(network_id, digest_size=8, person=b"meshd vni").digest()
+    first = int.from_bytes(hashed, "big") % count
+    for step in range(min(count, len(networks) + len(others) + 1)):
+        vni = VNI_MIN + (first + step) % count
+        if used(vni) is None:
+            return vni
+    raise Unavailable("every vni is in use", "remove networks")
+
+
+def _mtu_available(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[int, str]:
+    """Return how much of a host's underlay MTU is left for a container's packet, and an explanation."""
+    if driver != "overlay":
+        return facts.underlay_mtu, f"{facts.name}'s underlay has {facts.underlay_mtu} bytes"
+    overhead = overlay_overhead(facts.underlay_mtu, facts.vtep, encrypted=encrypted)
+    what = "VXLAN and WireGuard take" if encrypted else "VXLAN takes"
+    why = f"{facts.name}'s underlay has {facts.underlay_mtu} bytes, of which {what} {overhead}"
+    return facts.underlay_mtu - overhead, why
+
+
+def plan_mtu(
+    driver: str,
+    wanted: int | None,
+    *,
+    ipv6: bool,
+    creator: HostId,
+    hosts: Mapping[HostId, HostFacts],
+    encrypted: bool = False,
+) -> int:
+    """Choose the MTU for a network's containers. Raises BadRequest if it is too large or too small.
+
+    An overlay gets the largest MTU that fits the narrowest known underlay, and a larger one is refused. A
+    bridge network gets its own host's underlay MTU, so that outgoing packets are not fragmented. A larger one
+    is allowed there, because traffic may stay on the bridge. Hosts whose underlay MTU is unknown (0) are
+    ignored.
+    """
+    told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
+    rooms = [_mtu_available(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
+    usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted)
+    overhead = usual if driver == "overlay" else 0
+    room, why = min(
+        rooms,
+        default=(config.MTU_DEFAULT - overhead, f"an underlay of {config.MTU_DEFAULT} bytes is assumed"),
+    )
+    least = config.MTU_MIN_V6 if ipv6 else config.MTU_MIN_V4
+    needs = f"{'IPv6 (RFC 8200)' if ipv6 else 'IPv4 (RFC 791)'} needs {least}"
+    if room < least and (wanted is None or driver == "overlay"):
+        lacking = -(-(least - room) // PADDED_TO) * PADDED_TO if encrypted else least - room
+        raise BadRequest(
+            f"mtu {room} is too small: {needs}, but {why}", _raise_mtu_hint(driver, lacking, ipv6=ipv6)
+        )
+    mtu = room if wanted is None else wanted
+    if driver == "overlay" and mtu > room:
+        raise BadRequest(f"mtu {wanted} does not fit: {why}", f"the maximum is {room}; omit --mtu to use it")
+    omit = "omit --mtu to use the largest MTU that the underlay supports"
+    if mtu > MTU_MAX:
+        raise BadRequest(f"mtu {mtu} is above {MTU_MAX}", omit)
+    if mtu < least:
+        raise BadRequest(
+            f"mtu {mtu} is too small: {needs}", f"use --mtu {least} or more" if room < least else omit
+        )
+    return mtu
+
+
+def _raise_mtu_hint(driver: str, lacking: int, *, ipv6: bool) -> str:
+    wider = f"raise the underlay's MTU by {lacking} or more"
+    if not ipv6:
+        return wider
+    larger = "" if driver == "overlay" else f", or with --mtu {config.MTU_MIN_V6}"
+    return f"create the network without IPv6 (neither --ipv6 nor an IPv6 subnet){larger}, or {wider}"

@@ -1,0 +1,152 @@
+"""Finds and describes networks whose packets are too large for the underlay or for the path to a host.
+
+A network's MTU is never adjusted: it stays as its record specifies. node/pathmtu.py measures the paths.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.config import MTU_DEFAULT, MTU_HOSTS_NAMED, MTU_MIN_V6
+from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead, tunnel_room
+from meshd.model import HostFacts, HostId, Network, NetworkId
+
+
+class Mismatch(msgspec.Struct, frozen=True):
+    """An MTU problem. Sizes are those of underlay IP packets, in bytes."""
+
+    kind: str  # "narrow": a path's MTU is too small. "differ": the hosts' underlay MTUs differ
+    hosts: tuple[str, ...]  # host names, this host first
+    carried: int  # for kind "narrow", the path MTU; for kind "differ", the smallest underlay MTU
+    # For kind "narrow", the packet size that the network needs; for kind "differ", the largest underlay MTU.
+    needed: int
+    text: str
+
+
+class Limit(NamedTuple):
+    """What a narrow path means for the packets of one network."""
+
+    room: int  # the size of the largest container packet that fits
+    encrypted: bool
+    fragments: bool  # a larger packet can cross the path in fragments of the tunnel's packet
+
+    @property
+    def needs_errors(self) -> bool:
+        """Whether the VXLAN device refuses larger packets. WireGuard fragments them instead, if it can."""
+        return not (self.encrypted and self.fragments)
+
+
+def limit_of(network: Network, vtep: bytes, path_mtu: int, *, fragments: bool = True) -> Limit:
+    """Return a network's limit on a path from the address ``vtep``, which may carry IP ``fragments``."""
+    encrypted = is_encrypted(network)
+    room = path_mtu - overlay_overhead(path_mtu, vtep, encrypted=encrypted)
+    # The kernel fragments WireGuard's packets, but VXLAN's only over IPv4.
+    return Limit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
+
+
+def relayed_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> Limit:
+    """Return the limit of encrypted networks on a path through a relay.
+
+    ``hosts`` are this host, the relay and the peer. ``first_leg_mtu`` is the path MTU to the relay, if it is
+    narrow. The packet to the peer is itself an IPv6 packet inside the tunnel.
+    """
+    mtu = min(filter(None, (first_leg_mtu, *(facts.underlay_mtu or MTU_DEFAULT for facts in hosts))))
+    in_tunnel = max(MTU_MIN_V6, min(tunnel_room(mtu, facts.vtep) for facts in hosts))
+    return Limit(in_tunnel - overlay_overhead(in_tunnel, bytes(16), encrypted=True), True, True)
+
+
+def mismatches(
+    me: HostId,
+    alive: Collection[HostId],
+    hosts: Mapping[HostId, HostFacts],
+    networks: Mapping[NetworkId, Network],
+    paths: Mapping[HostId, int],
+    name_of: Callable[[HostId], str],
+    elsewhere: int = 0,
+    drop_fragments: Collection[HostId] = (),
+    indirect: Collection[HostId] = (),
+) -> list[Mismatch]:
+    """List the MTU problems between this host and other live hosts, in a stable order.
+
+    ``paths`` holds the path MTU to each host for which it has been measured. ``elsewhere`` is the smallest
+    path MTU that other hosts have measured, or 0. The advised MTU fits all of these paths.
+    ``drop_fragments`` holds the hosts whose paths carry no IP fragments.
+
+    The hosts in ``indirect`` are beyond NAT or a relay. Other MTUs are normal there, as on a DSL line, and
+    only encrypted networks get that far. So such a path is reported only if it loses their large packets.
+    """
+    mine = hosts.get(me)
+    if mine is None:
+        return []
+    found = _underlay_mismatch(me, mine, {*alive} - {me, *indirect}, hosts, name_of)
+    overlays = [network for network in networks.values() if network.driver == "overlay"]
+    if not overlays:
+        return found
+
+    def needs(network: Network) -> int:
+        return overlay_needs(network.mtu, mine.vtep, encrypted=is_encrypted(network))
+
+    here = name_of(me)
+    measured = sorted((name_of(host), host) for host in alive if host in paths)
+    most = max(map(needs, overlays))
+    least = min([elsewhere or most, *(paths[host] for _, host in measured)])
+    for there, host in measured:
+        carried = paths[host]
+        limits = [
+            (limit_of(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
+            for each in overlays
+            if needs(each) > carried
+        ]
+        if host in indirect:
+            limits = [each for each in limits if each[0].encrypted and each[0].needs_errors]
+        if not limits:
+            continue
+        limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
+        needed, takers = needs(worst), "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
+        room = limit_of(worst, mine.vtep, least).room
+        fitting = f"--mtu {room}" + (" and without IPv6" if _has_ipv6(worst) and room < MTU_MIN_V6 else "")
+        effect = "a large UDP datagram may be lost until its sender has adapted"
+        if _loses_ipv6(limit, worst):
+            effect = f"other IPv6 packets of more than {limit.room} bytes are lost"
+        text = (
+            f"the path from {here} to {there} carries {carried} bytes, but network {worst.name} needs "
+            f"{needed} (mtu {worst.mtu} and {needed - worst.mtu} for {takers}): TCP is clamped to fit, but "
+            f"{effect}; raise the path's MTU, or recreate the network with {fitting}"
+        )
+        found.append(Mismatch("narrow", (here, there), carried, needed, text))
+    return found
+
+
+def _has_ipv6(network: Network) -> bool:
+    return any(":" in subnet.cidr for subnet in network.subnets)
+
+
+def _loses_ipv6(limit: Limit, network: Network) -> bool:
+    """Return whether IPv6 packets can neither shrink enough nor cross the path in fragments."""
+    return _has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
+
+
+def _underlay_mismatch(
+    me: HostId,
+    mine: HostFacts,
+    others: Collection[HostId],
+    hosts: Mapping[HostId, HostFacts],
+    name_of: Callable[[HostId], str],
+) -> list[Mismatch]:
+    """Compare this host's underlay MTU with the other hosts'. All differences go into one Mismatch."""
+    differing = sorted(
+        (name_of(host), facts.underlay_mtu)
+        for host in others
+        if (facts := hosts.get(host)) is not None and facts.underlay_mtu not in (0, mine.underlay_mtu)
+    )
+    if not mine.underlay_mtu or not differing:
+        return []
+    told = [f"{name} {mtu}" for name, mtu in differing[:MTU_HOSTS_NAMED]]
+    more = len(differing) - len(told)
+    here = name_of(me)
+    text = f"underlay MTUs differ: {here} has {mine.underlay_mtu} bytes, {', '.join(told)}"
+    text += f" and {more} more hosts also differ" if more else ""
+    all_mtus = [mine.underlay_mtu, *(mtu for _, mtu in differing)]
+    names = (here, *(name for name, _ in differing[:MTU_HOSTS_NAMED]))
+    return [Mismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same MTU on all hosts")]

@@ -1,0 +1,245 @@
+"""Decides which endpoints get new connections, and what happens to their existing ones. No I/O.
+
+There are two kinds of evidence. An endpoint's record has what its own host knows: checks, the container's
+health and its interface. ``Reach`` has what the caller's host knows about the way there.
+"""
+
+import enum
+from collections.abc import Iterable, Mapping, Set
+from typing import Literal, NamedTuple
+
+from meshd.core.state import checkresults
+from meshd.core.state.checkresults import Result
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.model import Endpoint, EndpointId, HostId, Network, Service
+
+State = Literal["ready", "unhealthy", "draining", "failed", "unreachable"]
+
+
+class Health(enum.StrEnum):
+    """The values of ``Endpoint.health``: the container's condition according to its runtime."""
+
+    UNKNOWN = ""  # the runtime has no health check for the container
+    STARTING = "starting"
+    HEALTHY = "healthy"
+    UNHEALTHY = "unhealthy"
+    PAUSED = "paused"  # the container's processes are frozen, though its kernel still accepts connections
+    STOPPING = "stopping"  # the container was sent its stop signal
+
+
+class Link(enum.StrEnum):
+    """The values of ``Endpoint.link``: the condition of the container's interface."""
+
+    FINE = ""  # the interface is up, or the container runtime is still setting it up
+    DOWN = "down"
+    GONE = "gone"  # the interface was deleted, normally with the container's namespace
+
+
+class Silence(enum.Enum):
+    """For how long a backend has left this host's ARP and neighbour discovery probes unanswered."""
+
+    BRIEF = enum.auto()
+    LASTING = enum.auto()
+
+
+class Flows(enum.IntEnum):
+    """What happens to the existing connections of a backend's address."""
+
+    KEEP = 0
+    MOVE = 1  # UDP flows and unanswered TCP connection attempts choose another backend
+    RESET = 2  # as MOVE, and open TCP connections are reset
+
+
+class Readiness(NamedTuple):
+    """Whether an endpoint takes new connections, and if not, why."""
+
+    state: State
+    reason: str = ""
+
+
+class Reach(NamedTuple):
+    """What this host knows about reaching other hosts' endpoints."""
+
+    failed: Set[HostId] = frozenset()  # the hosts whose daemon does not answer
+    broken: Set[tuple[HostId, bool]] = frozenset()  # the broken data paths, as (host, whether encrypted)
+    silent: Mapping[EndpointId, Silence] = {}  # covers only the backends that the other fields put in doubt
+    stopped: Set[HostId] = frozenset()  # the hosts whose daemon has announced a restart, and is not back
+
+    def is_broken(self, host: HostId, network: Network) -> bool:
+        """Return whether the path that carries a network's traffic to a host is broken."""
+        return bool(self.broken) and (host, is_encrypted(network)) in self.broken
+
+
+class Backend(NamedTuple):
+    """An endpoint that a service selects."""
+
+    id: EndpointId
+    endpoint: Endpoint
+    state: State
+    reason: str  # why the backend is not ready, or not ready at one of its addresses
+    active: bool  # whether the backend gets new connections, at any of its addresses
+    unused: Set[bytes] = frozenset()  # the addresses of an active backend that get no new connections
+    flows: Flows = Flows.MOVE  # applies to the addresses that get no new connections
+
+    @property
+    def ips(self) -> list[bytes]:
+        """The addresses that get new connections."""
+        return [ip for ip in self.endpoint.ips if ip not in self.unused] if self.active else []
+
+    def address(self, version: int) -> bytes | None:
+        """Return the address of one IP version, or None if the backend gets no new connections there."""
+        for ip in self.endpoint.ips if self.active else ():
+            if _version(ip) == version and ip not in self.unused:
+                return ip
+        return None
+
+    def flows_at(self, ip: bytes) -> Flows:
+        """Return what happens to the existing connections of one of the backend's addresses."""
+        return Flows.KEEP if self.active and ip not in self.unused else self.flows
+
+
+READY = Readiness("ready")
+_UNCHECKED = Readiness("unhealthy", "its first health check has not finished")
+_SLOW = Readiness("unhealthy", "it answers the service's health check too slowly")
+_FAILING = Readiness("unhealthy", "it fails the service's health check")
+_DRAINED = Readiness("draining", "it was drained")
+_HOST_FAILED = Readiness("failed", "its host has failed")
+_SILENT = Readiness("failed", "its host's daemon has stopped, and its container does not answer")
+_UNREACHABLE = Readiness("unreachable", "the data path between this host and its host is broken")
+_BY_RESULT = {
+    Result.PASSING: READY,
+    Result.UNCHECKED: _UNCHECKED,
+    Result.SLOW: _SLOW,
+    Result.FAILING: _FAILING,
+}
+_BY_LINK: dict[str, Readiness] = {
+    Link.DOWN: Readiness("unhealthy", "its interface is down"),
+    Link.GONE: Readiness("unhealthy", "its container has ended, or its interface was deleted"),
+}
+_BY_HEALTH: dict[str, Readiness] = {
+    Health.STOPPING: Readiness("draining", "its container is stopping"),
+    Health.PAUSED: Readiness("unhealthy", "its container is paused"),
+    Health.STARTING: Readiness("unhealthy", "its container has not passed Docker's health check yet"),
+    Health.UNHEALTHY: Readiness("unhealthy", "its container fails Docker's health check"),
+}
+# The conditions in which an address may get connections. Lower is better.
+_USABLE = {READY: 0, _UNCHECKED: 1, _SLOW: 1}
+
+_Rank = tuple[int, int]
+"""How doubtful the way to an address is, and then how doubtful the backend is. Lower is better."""
+
+_BEST: _Rank = (0, 0)
+
+
+def overall(endpoint: Endpoint) -> Readiness:
+    """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
+    found = _own_readiness(endpoint)
+    if found is READY and (failed := checkresults.failed(endpoint)):
+        return Readiness("unhealthy", f"it fails the health check of service {', '.join(failed)}")
+    return found
+
+
+def backends(
+    service: Service, network: Network, endpoints: Iterable[tuple[EndpointId, Endpoint]], reach: Reach
+) -> list[Backend]:
+    """Decide which of a service's endpoints get new connections, for each IP version separately.
+
+    Normally these are the ready backends. If there are none, trying a doubtful backend does less harm than
+    refusing the connection, so the next best get them: first backends that are unchecked or slow, then those
+    whose host has lost only its daemon, and last those that this host seems unable to reach.
+    """
+    offered = {len(ip) for ip in service.ips}
+    judged = [
+        _evaluate_backend(service, offered, network, id_, endpoint, reach) for id_, endpoint in endpoints
+    ]
+    best: dict[int, _Rank] = {}  # by the length of the address
+    for _, ranks in judged:
+        for ip, rank in ranks.items():
+            if len(ip) not in best or rank < best[len(ip)]:
+                best[len(ip)] = rank
+    return [_rank_against_best(backend, ranks, best) for backend, ranks in judged]
+
+
+def replicas(
+    endpoints: Iterable[Endpoint], networks: Mapping[bytes, Network], reach: Reach
+) -> list[Endpoint]:
+    """Choose the endpoints that DNS returns for a name that they share: the best of those that still run."""
+
+    def rank(endpoint: Endpoint) -> tuple[bool, bool, bool]:
+        if endpoint.host in reach.failed:
+            return True, True, True
+        is_broken = endpoint.network in networks and reach.is_broken(
+            endpoint.host, networks[endpoint.network]
+        )
+        return False, overall(endpoint) is not READY, is_broken
+
+    ranked = [(rank(each), each) for each in endpoints if each.link != Link.GONE]
+    best = min((rank for rank, _ in ranked), default=None)
+    return [each for rank, each in ranked if rank == best]
+
+
+def _own_readiness(endpoint: Endpoint) -> Readiness:
+    """Return an endpoint's readiness, apart from the services' checks."""
+    found = _DRAINED if endpoint.draining else _BY_HEALTH.get(endpoint.health, READY)
+    # Losing its interface is the expected end of a draining endpoint.
+    return found if found.state == "draining" else _BY_LINK.get(endpoint.link, found)
+
+
+def _evaluate_backend(
+    service: Service, offered: Set[int], network: Network, id_: EndpointId, endpoint: Endpoint, reach: Reach
+) -> tuple[Backend, dict[bytes, _Rank]]:
+    """Judge one backend by itself. Return it, with the rank of each address that may get connections.
+
+    ``offered`` holds the lengths of the service's addresses.
+    """
+    own = _own_readiness(endpoint)
+    at = dict.fromkeys(endpoint.ips, own)
+    if own is READY and service.check:
+        checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
+        at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, _version(ip))] for ip in checked}
+        own = _combine_results(at)
+    shown, doubt, silence = own, 0, reach.silent.get(id_)
+    if endpoint.host in reach.failed:
+        shown, doubt = _HOST_FAILED, 2 if silence else 1
+    elif reach.is_broken(endpoint.host, network):
+        shown, doubt = _UNREACHABLE, 2
+    elif silence and endpoint.host in reach.stopped:
+        shown, doubt = _SILENT, 2
+    if endpoint.link in _BY_LINK or (doubt and silence is Silence.LASTING):
+        flows = Flows.RESET
+    elif doubt < 2 and (own.state == "draining" or (doubt and own.state == "ready")):
+        flows = Flows.KEEP  # a dead daemon is not a dead host
+    else:
+        flows = Flows.MOVE
+    ranks = {ip: (doubt, _USABLE[each]) for ip, each in at.items() if each in _USABLE}
+    return Backend(id_, endpoint, shown.state, shown.reason, active=bool(ranks), flows=flows), ranks
+
+
+def _rank_against_best(backend: Backend, ranks: Mapping[bytes, _Rank], best: Mapping[int, _Rank]) -> Backend:
+    """Complete the verdict on a backend, given the best rank that any backend has in each IP version."""
+    used = [ip for ip, rank in ranks.items() if rank == best[len(ip)]]
+    if len(used) < len(backend.endpoint.ips):
+        unused = frozenset(backend.endpoint.ips).difference(used)
+        backend = backend._replace(unused=unused) if used else backend._replace(active=False)
+    if backend.flows is Flows.RESET and backend.endpoint.link != Link.GONE and _BEST not in best.values():
+        # The client has no ready backend to reconnect to, and its connection may outlast the outage.
+        return backend._replace(flows=Flows.MOVE)
+    is_kept = backend.flows is Flows.KEEP and _own_readiness(backend.endpoint).state == "draining"
+    if is_kept and _BEST in best.values():  # a UDP flow never ends by itself
+        return backend._replace(flows=Flows.MOVE)
+    return backend
+
+
+def _combine_results(at: Mapping[bytes, Readiness]) -> Readiness:
+    """Combine the check results at a backend's addresses. One address that passes makes the backend ready."""
+    if len(found := {*at.values()}) == 1:
+        return found.pop()
+    best = min(at.values(), key=lambda each: _USABLE.get(each, len(_USABLE)), default=_UNCHECKED)
+    for ip, each in at.items():
+        if best is READY and each is not READY:
+            return Readiness("ready", f"over IPv{_version(ip)}, {each.reason}")
+    return best
+
+
+def _version(ip: bytes) -> int:
+    return 4 if len(ip) == 4 else 6

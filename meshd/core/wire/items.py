@@ -1,0 +1,170 @@
+"""Encodes and validates records as msgpack, for the wire and the disk.
+
+The layout is [kind, id, incarnation, counter, writer, dead, origin, seq, body or nil]. Types, sizes and
+ranges come from the annotations in model.py, and _RULES adds the checks that annotations cannot express.
+
+A newer host's additions are preserved, so that mixed versions hold the same records and have the same digest.
+That covers records of unknown kinds (Opaque) and extra fields at the end of a body (Extensible.rest). So add
+a new field at the end of a body, with a default. Never add one to a nested struct, and never widen a field
+beyond what older hosts accept. The record itself cannot be extended: elements after the body are ignored.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+
+from meshd.config import ITEM_MAX_BYTES
+from meshd.core.wire.errors import WireError
+from meshd.core.wire.pack import convert, pack, to_plain, unpack
+from meshd.errors import BadRequest
+from meshd.model import (
+    DEAD_BODY,
+    FIRST_LOCAL_KIND,
+    ID_BYTES,
+    LIVE_BODY,
+    U64,
+    Body,
+    DnsRecord,
+    Endpoint,
+    Extensible,
+    HostFacts,
+    Id16,
+    Item,
+    Kind,
+    MemberFacts,
+    Opaque,
+    Service,
+    Version,
+)
+
+T = TypeVar("T")
+
+WRITER_MAX_BYTES = ID_BYTES
+SAME_KEPT = 16_384  # size of the cache that interns repeated ids, interface names and sets of labels
+KIND_MAX = 255  # the journal stores a record's kind in one byte
+
+
+class _Record(msgspec.Struct, frozen=True, array_like=True):
+    """The encoded fields of a record, except its body."""
+
+    kind: Annotated[int, msgspec.Meta(ge=1, le=KIND_MAX)]
+    id: Id16
+    incarnation: U64
+    counter: U64
+    writer: Annotated[bytes, msgspec.Meta(max_length=WRITER_MAX_BYTES)]
+    dead: bool
+    origin: Id16
+    seq: U64
+
+
+_FIELDS: dict[type, int] = {
+    shape: len(shape.__struct_fields__) - 1  # the number of known fields, not counting ``rest``
+    for shape in (*LIVE_BODY.values(), *DEAD_BODY.values())
+}
+_RECORD_FIELDS: Final = len(_Record.__struct_fields__)
+
+
+def is_ip(packed: bytes) -> bool:
+    """Return whether ``packed`` has the length of an IPv4 or IPv6 address."""
+    return len(packed) == 4 or len(packed) == 16
+
+
+_RULES: dict[type, Callable[[Any], bool]] = {
+    MemberFacts: lambda facts: is_ip(facts.address),
+    HostFacts: lambda facts: is_ip(facts.vtep),
+    Endpoint: lambda endpoint: all(map(is_ip, endpoint.ips)),
+    Service: lambda service: all(map(is_ip, service.ips)),
+    DnsRecord: lambda record: is_ip(record.ip),
+}
+"""Extra validation, by body type, that the type annotations cannot express."""
+
+
+def body_fields(body: Extensible) -> list[Any]:
+    """Return a body as plain values, with a newer host's further fields at the end."""
+    fields: list[Any] = to_plain(body)
+    fields += fields.pop()  # flatten ``rest``, the last field, which holds a newer version's extra fields
+    return fields
+
+
+def collect_extra_fields(raw: Any, shape: type) -> Any:
+    """Collect an unpacked body's extra fields, which a newer version added, into its ``rest`` field."""
+    known = _FIELDS[shape]
+    return (*raw[:known], raw[known:]) if type(raw) is tuple and len(raw) > known else raw
+
+
+def item_fields(item: Item) -> list[Any]:
+    """Return a record as a list of plain values that msgpack can encode."""
+    body: Any = None
+    if isinstance(item.body, Opaque):
+        body = unpack(item.body.packed)
+    elif item.body is not None:
+        body = body_fields(item.body)
+    return [item.kind, item.id, *item.version, item.dead, item.origin, item.seq, body]
+
+
+def encode_item(item: Item) -> bytes:
+    """Encode one record.
+
+    Raises BadRequest (code too-large) above ITEM_MAX_BYTES, because a record that no stream can carry must
+    not enter the journal either.
+    """
+    encoded = pack(item_fields(item))
+    if len(encoded) > ITEM_MAX_BYTES:
+        raise BadRequest(
+            f"the record would take {len(encoded)} bytes, "
+            f"more than the {ITEM_MAX_BYTES} that can be replicated;"
+            " nothing was changed",
+            "use fewer or shorter labels, options, aliases or published ports",
+            code="too-large",
+        )
+    return encoded
+
+
+def decode_item(data: bytes, *, local: bool = False) -> Item:
+    """Decode one record. Raises WireError if it is invalid, or is host-local while ``local`` is False."""
+    return item_from(unpack(data), local=local)
+
+
+def item_from(raw: Any, *, local: bool) -> Item:
+    """Validate a record's decoded msgpack value, and convert it to an Item. Raises WireError."""
+    if type(raw) is not tuple or len(raw) <= _RECORD_FIELDS:
+        raise WireError("bad-item")
+    record: _Record = convert(raw[:_RECORD_FIELDS], _Record, "bad-item")
+    if record.kind >= FIRST_LOCAL_KIND and not local:
+        raise WireError("local-kind")
+    return Item(
+        record.kind,
+        record.id,
+        Version(record.incarnation, record.counter, _intern(record.writer)),
+        _body(record.kind, record.dead, raw[_RECORD_FIELDS]),
+        record.dead,
+        _intern(record.origin),
+        record.seq,
+    )
+
+
+def _body(kind: int, dead: bool, raw: Any) -> Body:
+    if kind not in LIVE_BODY:
+        return Opaque(pack(raw))
+    shape = (DEAD_BODY if dead else LIVE_BODY).get(kind)
+    if shape is None:
+        if kind == Kind.ATTACHMENT and raw is None:
+            return None
+        raise WireError("bad-item", "a tombstone, which this kind does not allow")
+    body: Body = convert(collect_extra_fields(raw, shape), shape, "bad-item")
+    rule = _RULES.get(shape)
+    if rule is not None and not rule(body):
+        raise WireError("bad-item", "an address has neither 4 nor 16 bytes")
+    if isinstance(body, Endpoint):
+        for field in ("network", "host", "ifname", "labels", "health", "passing", "declares"):
+            if value := getattr(body, field):
+                msgspec.structs.force_setattr(body, field, _intern(value))
+    return body
+
+
+@functools.lru_cache(SAME_KEPT)
+def _intern(value: T) -> T:
+    """Intern a value, because 100,000 endpoints refer to the same few hosts and networks."""
+    return value

@@ -1,0 +1,145 @@
+"""Attaches the programs to devices as tc filters, next to other filters. This needs only CAP_NET_ADMIN.
+
+A filter's handle is made of the cluster's VXLAN port, because two clusters may share a NIC, and of a bit that
+says whether the qdisc was added for this filter. So any later process can tell what it may delete.
+
+All functions raise KernelError, and do nothing for a device that no longer exists. ``cluster`` is the VXLAN
+port. Layouts: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from meshd.core.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import tcfilters as tc
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.netlink import Netlink
+
+NAME = "meshd-acceleration"
+
+TCA_BPF_FD, TCA_BPF_NAME = 6, 7
+
+_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, preference and protocol
+_INGRESS, _EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
+_INFO = ACCELERATION_PREFERENCE << 16 | socket.htons(tc.ETH_P_ALL)
+_OWNS_QDISC = 1 << 16
+_GONE = (errno.ENODEV, errno.ENOENT)
+
+
+class Seen(NamedTuple):
+    """What a device has at ingress."""
+
+    attached: bool  # this cluster's filter
+    foreign: bool  # another program's filter or ``ingress`` qdisc, which may keep packets from that filter
+
+
+class _Filter(NamedTuple):
+    preference: int
+    handle: int
+    accelerates: bool  # it is the filter of this or another meshd cluster
+
+    def belongs_to(self, cluster: int) -> bool:
+        return self.accelerates and self.handle & ~_OWNS_QDISC == cluster
+
+
+def attach(link: Netlink, device: int, program: int, cluster: int) -> None:
+    """Attach a program to a device's ingress, or atomically replace the cluster's program there.
+
+    An existing ``clsact`` or ``ingress`` qdisc is used as it is.
+    """
+    handles = [each.handle for each in _filters(link, device, _INGRESS) if each.belongs_to(cluster)]
+    added_qdisc = not handles and _add_qdisc(link, device)
+    handle = handles[0] if handles else cluster | _OWNS_QDISC * added_qdisc
+    options = frames.u32(TCA_BPF_FD, program) + frames.string(TCA_BPF_NAME, NAME)
+    options += frames.u32(tc.TCA_BPF_FLAGS, tc.ACT_DIRECT) + frames.u32(tc.TCA_BPF_FLAGS_GEN, tc.SKIP_HW)
+    body = _head(device, handle) + frames.nested(tc.TCA_OPTIONS, options)
+    flags = frames.CREATE | (frames.REPLACE if handles else frames.EXCL)
+    answers = link.transact([frames.request(tc.RTM_NEWTFILTER, flags, body)])
+    if added_qdisc and any(answers):
+        _delete_unused_qdisc(link, device)
+    failures.check("the tc filter for acceleration, which needs cls_bpf", answers, (errno.ENODEV,))
+
+
+def detach(link: Netlink, device: int, cluster: int) -> None:
+    """Delete the cluster's filter from a device, and the qdisc if ``attach`` added it and it is now empty."""
+    for each in _filters(link, device, _INGRESS):
+        if each.belongs_to(cluster):
+            deletion = frames.request(tc.RTM_DELTFILTER, 0, _head(device, each.handle))
+            failures.check("deleting the tc filter for acceleration", link.transact([deletion]), _GONE)
+            if each.handle & _OWNS_QDISC:
+                _delete_unused_qdisc(link, device)
+
+
+def detach_all(link: Netlink, cluster: int) -> None:
+    """Delete the cluster's filters from all devices, including those that an earlier daemon attached."""
+    for device in [device for device, parent, _ in _qdiscs(link) if parent == tc.TC_H_CLSACT]:
+        detach(link, device, cluster)
+
+
+def queues(link: Netlink) -> dict[int, set[str]]:
+    """Map the ifindex of each device that queues outgoing packets to the kinds of its qdiscs."""
+    found: dict[int, set[str]] = {}
+    for device, parent, kind in _qdiscs(link):
+        if parent != tc.TC_H_CLSACT and kind != "noqueue":
+            found.setdefault(device, set()).add(kind)
+    return found
+
+
+def inspect(link: Netlink, device: int, cluster: int) -> Seen:
+    """Return whether a device has the cluster's filter, and whether other programs filter its ingress."""
+    found = _filters(link, device, _INGRESS)
+    own_preferences = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)
+    foreign = any(not each.accelerates and each.preference not in own_preferences for each in found)
+    return Seen(any(each.belongs_to(cluster) for each in found), foreign or _kind(link, device) == "ingress")
+
+
+def _head(device: int, handle: int) -> bytes:
+    return _TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.string(tc.TCA_KIND, "bpf")
+
+
+def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
+    """Return the filters at one hook of a device."""
+    chunks = link.dump(frames.request(tc.RTM_GETTFILTER, frames.DUMP, _TCMSG.pack(0, device, 0, hook, 0)))
+    found = []
+    for (_, _, handle, _, info), attributes in frames.parse(chunks, tc.RTM_NEWTFILTER, _TCMSG):
+        is_ours = info == _INFO and frames.text(attributes.get(tc.TCA_KIND)) == "bpf"
+        is_ours = is_ours and frames.text(frames.within(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME)) == NAME
+        if handle:  # each preference also has a message of its own, without a handle
+            found.append(_Filter(info >> 16, handle, is_ours))
+    return found
+
+
+def _qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
+    """Yield the device, parent and kind of each qdisc."""
+    chunks = link.dump(frames.request(tc.RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
+    for (_, device, _, parent, _), attributes in frames.parse(chunks, tc.RTM_NEWQDISC, _TCMSG):
+        yield device, parent, frames.text(attributes.get(tc.TCA_KIND))
+
+
+def _kind(link: Netlink, device: int) -> str:
+    """Return "clsact" or "ingress" if one device has such a qdisc, without a dump of all devices."""
+    echo = 0x8  # NLM_F_ECHO: the kernel sends this answer only to listeners and on request
+    request = frames.request(tc.RTM_GETQDISC, echo, _TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))
+    (answer,) = link.get([request])
+    if not isinstance(answer, bytes):
+        return ""
+    return frames.text(frames.attributes(answer, frames.HEADER_BYTES + _TCMSG.size).get(tc.TCA_KIND))
+
+
+def _add_qdisc(link: Netlink, device: int) -> bool:
+    """Give a device a ``clsact`` qdisc. Return False if it already has that or an ``ingress`` qdisc."""
+    body = _TCMSG.pack(0, device, tc.CLSACT_HANDLE, tc.TC_H_CLSACT, 0) + frames.string(tc.TCA_KIND, "clsact")
+    answers = link.transact([frames.request(tc.RTM_NEWQDISC, frames.CREATE | frames.EXCL, body)])
+    failures.check(
+        "the qdisc for acceleration, which needs sch_ingress", answers, (errno.EEXIST, errno.ENODEV)
+    )
+    return not any(answers)
+
+
+def _delete_unused_qdisc(link: Netlink, device: int) -> None:
+    if not (_filters(link, device, _INGRESS) or _filters(link, device, _EGRESS)):
+        tc.delete_qdiscs(link, [device])

@@ -1,0 +1,54 @@
+"""Removes the tc filters and the nftables tables after acceleration has ended. None of them does any harm."""
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import structlog
+import trio
+
+from meshd.errors import KernelError
+from meshd.features.acceleration import filters, plan
+from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.system.agent import wakeups
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.kernel.netlink.netlink import Netlink
+
+log = structlog.get_logger("meshd.acceleration")
+
+CHECK_S = 30.0
+
+
+async def remove(reconciler: Reconciler, rules: Sampling, vxlan_port: int) -> None:
+    """Remove the filters and the table for samples, also those of an earlier daemon. Failures are logged."""
+
+    def detach() -> None:
+        with closing(Netlink()) as link:
+            filters.detach_all(link, vxlan_port)
+
+    try:
+        await reconciler.remove_ruleset(rules)
+        await reconciler.in_kernel_thread(detach)
+    except (KernelError, OSError) as error:
+        log.warning("acceleration is off, but its inert filters or table remain", error=str(error))
+
+
+async def outlast_endpoints(cluster: Cluster, rules: Closing, marker: Path) -> None:
+    """Keep ``rules`` until the endpoints that may have been accelerated are gone, then delete ``marker``.
+
+    The marker lists those endpoints for the next daemon.
+    """
+    earlier, file = {id_.hex() for id_ in cluster.endpoints.of(cluster.me)}, trio.Path(marker)
+    with suppress(OSError):
+        earlier = {*(await file.read_text(errors="replace")).split()} or earlier
+        await file.write_text("\n".join(earlier))
+    while bridges := plan.bridges(
+        cluster.networks,
+        (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me) if id_.hex() in earlier),
+    ):
+        rules.set_bridges(bridges)
+        await trio.sleep_until(wakeups.after(CHECK_S))
+    rules.set_bridges(())
+    await cluster.reconciler.settled()
+    with suppress(OSError):
+        await file.unlink()

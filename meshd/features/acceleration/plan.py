@@ -1,0 +1,205 @@
+"""Decides which endpoints are accelerated. No I/O.
+
+A packet is accelerated only if both its ends are in the plan. So leaving an endpoint out sends all its
+traffic on this host through the bridge, whatever other hosts do.
+
+The plan follows the desired kernel state and not the records, so it agrees with the bridge about every MAC
+and address. For the same reason, it learns from other features' nftables sets which endpoints their rules
+must see: those sets also cover a draining backend, and an isolation whose record was lost.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Set
+from typing import NamedTuple
+
+from meshd.core.plan import names
+from meshd.core.plan.elements import Element
+from meshd.core.plan.objects import FdbKey, FdbTarget, Port
+from meshd.core.plan.part import Part
+from meshd.core.plan.view import View
+from meshd.core.state.networks import allowed, routed, vips
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.model import Endpoint, EndpointId, Network, NetworkId
+
+Handle = str | bytes
+"""How another feature refers to an endpoint: by the name of its bridge port, or by its MAC."""
+
+ISOLATED, BACKEND, NARROW_PATH, TC = "isolated", "service-backend", "narrow-path", "tc-filter"
+ENCRYPTED, KUBERNETES, HOST_ACCESS, UNSUPPORTED = "encrypted", "kubernetes", "host-access", "unsupported"
+
+EXCLUDING = {
+    ("policy", "watched"): ISOLATED,
+    ("services", "watched"): BACKEND,
+    ("clamp", "mss4"): NARROW_PATH,
+}
+"""By ruleset and set: the nftables sets whose endpoints must use the bridge, and the reason."""
+
+_HARMLESS_OPTIONS = {"default-route", allowed.OPTION, routed.OPTION, vips.OPTION}
+_PLAIN_PORTS = (Port(), Port(hairpin=True))
+
+
+class Entry(NamedTuple):
+    """An endpoint, as the programs need to know it."""
+
+    vni: int
+    ips: tuple[bytes, ...]
+    mac: bytes
+    device: str  # a local endpoint's bridge port, or the VXLAN device
+    vtep: bytes = b""  # the address of a remote endpoint's host
+    publishes: bool = False  # a local endpoint has published ports
+
+    @property
+    def handles(self) -> tuple[Handle, ...]:
+        """The handles that refer to this endpoint."""
+        return (self.mac,) if self.vtep else (self.mac, self.device)
+
+
+def exclusion(ruleset: str, element: Element) -> tuple[Handle, str] | None:
+    """Return the endpoint that an nftables set element keeps on the bridge, and the reason."""
+    if (reason := EXCLUDING.get((ruleset, element.set))) is None:
+        return None
+    return element.key.rstrip(b"\0").decode(errors="replace") if reason == ISOLATED else element.key, reason
+
+
+def bridges(
+    networks: Mapping[NetworkId, Network], endpoints: Iterable[Endpoint]
+) -> dict[str, tuple[bytes, ...]]:
+    """Return the endpoints' bridges that can be accelerated, each with one endpoint's addresses."""
+    examples = {each.network: each.ips for each in endpoints if each.network in networks}
+    return {names.bridge(id_): ips for id_, ips in examples.items() if not _network_reason(networks[id_])}
+
+
+class Plan:
+    """The accelerated endpoints, updated endpoint by endpoint."""
+
+    def __init__(self) -> None:
+        self._parts: dict[NetworkId, Part] = {}  # the desired state that each network was last planned from
+        self._members: dict[NetworkId, set[EndpointId]] = {}
+        self._candidates: dict[EndpointId, Entry] = {}  # the endpoints that only an exclusion can keep out
+        self._by_handle: dict[Handle, tuple[EndpointId, ...]] = {}
+        self._exclusions: dict[Handle, frozenset[str]] = {}
+        self._local: dict[EndpointId, str] = {}  # why each local endpoint uses the bridge, or ""
+        self._touched: set[EndpointId] = set()
+
+    def follow(
+        self, view: View, parts: Mapping[NetworkId, Part], changed: Mapping[NetworkId, Set[EndpointId]]
+    ) -> None:
+        """Plan the ``changed`` endpoints again, and all endpoints of a network that was recomputed."""
+        for network, ids in changed.items():
+            part, members = parts.get(network), self._members.setdefault(network, set())
+            if part is not self._parts.get(network):
+                ids = {*members, *part.local, *part.remote} if part else {*members}
+            for id_ in members & ids:
+                members.remove(id_)
+                self._remove(id_)
+            if part is None:
+                del self._members[network]
+                self._parts.pop(network, None)
+                continue
+            self._parts[network] = part
+            for id_ in ids:
+                if id_ in part.local or id_ in part.remote:
+                    members.add(id_)
+                    self._add(id_, _candidate(view, part, id_), local=id_ in part.local)
+
+    def networks(self) -> Set[NetworkId]:
+        """Return the networks that have been planned."""
+        return self._parts.keys()
+
+    def exclude(self, handle: Handle, reason: str) -> None:
+        """Keep an endpoint on the bridge. It need not exist yet."""
+        self._put_reasons(handle, self._exclusions.get(handle, frozenset()) | {reason})
+
+    def readmit(self, handle: Handle, reason: str) -> None:
+        """Undo ``exclude`` for one reason."""
+        self._put_reasons(handle, self._exclusions.get(handle, frozenset()) - {reason})
+
+    def replace_exclusions(self, exclusions: Iterable[tuple[Handle, str]]) -> None:
+        """Forget all exclusions but these."""
+        for handle in [*self._exclusions]:
+            self._put_reasons(handle, frozenset())
+        for handle, reason in exclusions:
+            self.exclude(handle, reason)
+
+    def take_changes(self) -> dict[EndpointId, Entry | None]:
+        """Return the endpoints that may have changed since the last call. None stands for the bridge."""
+        touched, self._touched = self._touched, set()
+        changes: dict[EndpointId, Entry | None] = dict.fromkeys(touched)
+        for id_ in touched & self._candidates.keys():
+            reason = self._reason(self._candidates[id_])
+            changes[id_] = None if reason else self._candidates[id_]
+            if id_ in self._local:
+                self._local[id_] = reason
+        return changes
+
+    def local_reasons(self) -> Counter[str]:
+        """Count this host's endpoints by the reason that keeps them on the bridge, or "". Thread-safe."""
+        return Counter(self._local.copy().values())
+
+    def _reason(self, entry: Entry) -> str:
+        return min((why for handle in entry.handles for why in self._exclusions.get(handle, ())), default="")
+
+    def _put_reasons(self, handle: Handle, reasons: frozenset[str]) -> None:
+        if self._exclusions.pop(handle, frozenset()) != reasons:
+            self._touched.update(self._by_handle.get(handle, ()))
+        if reasons:
+            self._exclusions[handle] = reasons
+
+    def _add(self, id_: EndpointId, candidate: Entry | str, *, local: bool) -> None:
+        if local:
+            self._local[id_] = candidate if isinstance(candidate, str) else ""
+        if isinstance(candidate, Entry):
+            self._touched.add(id_)
+            self._candidates[id_] = candidate
+            for handle in candidate.handles:
+                self._by_handle[handle] = (*self._by_handle.get(handle, ()), id_)
+
+    def _remove(self, id_: EndpointId) -> None:
+        self._local.pop(id_, None)
+        if (entry := self._candidates.pop(id_, None)) is not None:
+            self._touched.add(id_)
+            for handle in entry.handles:
+                if others := tuple(each for each in self._by_handle.pop(handle) if each != id_):
+                    self._by_handle[handle] = others
+
+
+def _candidate(view: View, part: Part, id_: EndpointId) -> Entry | str:
+    """Return an endpoint's entry, or the reason why it gets none."""
+    network = view.networks.get(part.id)
+    if network is None or part.unknown:
+        return UNSUPPORTED
+    if reason := _network_reason(network):
+        return reason
+    return _local(network, part, id_) if id_ in part.local else _remote(view, network, part, id_)
+
+
+def _network_reason(network: Network) -> str:
+    if is_encrypted(network):
+        return ENCRYPTED
+    # NetworkPolicy asks conntrack who opened a connection, and can be turned on at any time.
+    if is_kubernetes(network):
+        return KUBERNETES
+    return "" if network.driver == "overlay" and network.options.keys() <= _HARMLESS_OPTIONS else UNSUPPORTED
+
+
+def _local(network: Network, part: Part, id_: EndpointId) -> Entry | str:
+    endpoint = part.local[id_]
+    if id_ in part.host_access:
+        return HOST_ACCESS
+    links = [*part.local_objects[id_].links.values()] if id_ in part.local_objects else []
+    disputed = any(part.claims.get(claim) != id_ for claim in (endpoint.mac, *endpoint.ips))
+    if disputed or len(links) != 1 or links[0].port not in _PLAIN_PORTS:
+        return UNSUPPORTED
+    return Entry(network.vni, endpoint.ips, endpoint.mac, links[0].name, publishes=bool(endpoint.published))
+
+
+def _remote(view: View, network: Network, part: Part, id_: EndpointId) -> Entry | str:
+    endpoint = part.remote[id_]
+    host, target = (
+        view.hosts.get(endpoint.host),
+        part.kernel.fdb.get(FdbKey(part.device, endpoint.mac, "self")),
+    )
+    if host is None or target != FdbTarget(dst=host.vtep):
+        return UNSUPPORTED
+    return Entry(network.vni, endpoint.ips, endpoint.mac, part.device, host.vtep)

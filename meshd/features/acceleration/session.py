@@ -1,0 +1,165 @@
+"""Runs acceleration from the moment that the setting is turned on until it is turned off."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+import trio
+
+from meshd.alarms import Alarm
+from meshd.errors import KernelError, MeshdError
+from meshd.features.acceleration import firewalls, ipsec, leftovers, plan, request
+from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath
+from meshd.features.acceleration.maps import Maps
+from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.features.acceleration.status import INACTIVE, MARKER, AccelerationShape
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.host import brnetfilter
+
+log = structlog.get_logger("meshd.acceleration")
+
+RETRY_S = (5.0, 3600.0)  # the first and the longest pause between attempts to load the programs
+TURN_OFF = "containers' packets take the ordinary path; to end this warning, remove [acceleration] from"
+
+
+class Session:
+    """Loads the programs and keeps them running.
+
+    ``objection`` returns a reason why the kernel must encapsulate packets, or "".
+    """
+
+    def __init__(
+        self, cluster: Cluster, rules: Sampling, closing: Closing, objection: Callable[[], str]
+    ) -> None:
+        self._cluster = cluster
+        self._rules = rules
+        self._closing = closing
+        self._objection = objection
+        self._examined: tuple[object, Alarm | None] = (None, None)  # the inputs and result of the last check
+        self._marker = Path(cluster.settings.host.run_dir, MARKER)
+        self._datapath: Datapath | None = None
+        self._failure: MeshdError | None = None  # why the programs are not loaded
+        self._retry = trio.Event()
+
+    async def run(self) -> None:
+        """Accelerate until cancelled. Failures are reported, and then retried at growing intervals."""
+        pause_s = RETRY_S[0]
+        try:
+            while True:
+                self._retry = trio.Event()
+                try:
+                    await self._accelerate()
+                except MeshdError as error:
+                    self._failure = error
+                self._update_alarm()
+                with trio.move_on_after(pause_s):
+                    await self._retry.wait()
+                pause_s = min(2 * pause_s, RETRY_S[1])
+        finally:
+            self._cluster.alarms.clear(INACTIVE)
+            self._cluster.alarms.clear(firewalls.STATEFUL)
+
+    def retry(self) -> None:
+        """Load the programs at once if that has failed, or else check the host again."""
+        self._retry.set()
+        if self._datapath is not None:
+            self._cluster.reconciler.compare_soon()
+
+    async def _accelerate(self) -> None:
+        cluster, reconciler = self._cluster, self._cluster.reconciler
+        descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
+        datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
+        try:
+            with ipsec.subscribe() as events:
+                with suppress(OSError):
+                    self._marker.write_text("")
+                self._rules.set_wanted(wanted=True)
+                self._closing.set_bridges(self._bridges())
+                await reconciler.settled()
+                if self._rules.error is not None:
+                    raise self._rules.error
+                self._datapath, self._failure = datapath, None
+                await self.review_tunnel()
+                await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, datapath.sample_all)
+                await reconciler.set_bypass(datapath)
+                log.info("acceleration is on")
+                while True:
+                    await ipsec.wait_for_change(events)
+                    datapath.hold_tunnel()  # here, because the kernel thread may be busy for a while
+                    await reconciler.in_kernel_thread(datapath.release_tunnel)
+        finally:
+            self._datapath = None
+            with trio.CancelScope(shield=True):
+                await self._close(datapath)
+
+    async def _close(self, datapath: Datapath) -> None:
+        cluster, reconciler = self._cluster, self._cluster.reconciler
+        await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, None)
+        await reconciler.set_bypass(None)
+        self._rules.set_wanted(wanted=False)
+        await reconciler.in_kernel_thread(datapath.close)  # in case it never became the bypass
+        if cluster.settings.acceleration.enabled and not cluster.left.is_set():
+            # A daemon that is stopping has no time to detach a thousand filters. The next one replaces them.
+            with suppress(KernelError):
+                await reconciler.remove_ruleset(self._rules)
+        else:
+            await leftovers.remove(reconciler, self._rules, cluster.settings.vxlan.port)
+
+    async def review_tunnel(self) -> None:
+        """Decide again whether the programs may encapsulate packets."""
+        if (datapath := self._datapath) is not None:
+            await self._cluster.reconciler.in_kernel_thread(datapath.review_tunnel, self._objection())
+
+    def _problem(self) -> str:
+        if self._datapath is not None:
+            return self._datapath.report.problem
+        return self._failure.what if self._failure else "starting"
+
+    def _bridges(self) -> dict[str, tuple[bytes, ...]]:
+        endpoints = self._cluster.endpoints
+        return plan.bridges(
+            self._cluster.networks, (endpoints[id_] for id_ in endpoints.of(self._cluster.me))
+        )
+
+    async def review(self) -> None:
+        """Follow the host's networks and firewalls, and update the alarms. Raises KernelError."""
+        self._update_alarm()
+        if self._datapath is not None:
+            self._closing.set_bridges(bridges := self._bridges())
+            await self.review_tunnel()
+            found = await self._cluster.reconciler.in_kernel_thread(self._examine_firewalls, bridges)
+            self._cluster.alarms.update(firewalls.STATEFUL, None if self._problem() else found)
+
+    def _examine_firewalls(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
+        """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
+        others, (inputs, before) = self._cluster.kernel.openings.firewalls(), self._examined
+        now = (others.generation, bridges, brnetfilter.is_on(4), brnetfilter.is_on(6))
+        self._examined = (now, before if now == inputs else firewalls.examine(others, bridges))
+        return before and self._examined[1]
+
+    def _update_alarm(self) -> None:
+        """Raise or clear the alarm that acceleration is not active."""
+        problem, failure, alarm = self._problem(), self._failure, None
+        summary = f"acceleration is not active: {problem}"
+        if isinstance(failure, request.NotLoadedError) and failure.remedy:
+            alarm = INACTIVE(summary, failure.hint, remedy=failure.remedy)
+        elif problem == STRICT_CONNTRACK:
+            remedy = "sysctl -w net.netfilter.nf_conntrack_tcp_loose=1 && meshctl reload"
+            alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and reload, or run", remedy=remedy)
+        elif problem not in ("", "starting"):
+            alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and run", remedy="meshctl reload")
+        self._cluster.alarms.update(INACTIVE, alarm)
+
+    def status(self) -> AccelerationShape:
+        """Describe the state of acceleration."""
+        if (problem := self._problem()) or self._datapath is None:
+            return AccelerationShape(enabled=True, problem=problem)
+        tunnel, reasons = self._datapath.report.kernel_tunnel, self._datapath.local_reasons()
+        return AccelerationShape(True, True, "", tunnel, reasons.pop("", 0), dict(sorted(reasons.items())))
+
+    def counters(self) -> dict[str, int]:
+        """Return how many packets have taken each path since the programs were loaded."""
+        with suppress(KernelError):
+            return self._datapath.counters() if self._datapath else {}
+        return {}

@@ -1,0 +1,33 @@
+"""Checks whether the programs can send and receive VXLAN packets on this host's NIC."""
+
+import fcntl
+import socket
+import struct
+from pathlib import Path
+
+from meshd.system.kernel import failures
+from meshd.system.kernel.host import sysctls
+
+SIOCGIFHWADDR, ARPHRD_ETHER = 0x8927, 1
+SIOCGIFFLAGS, IFF_NOARP = 0x8913, 0x80
+
+_IFREQ = struct.Struct("=16sH22x")  # struct ifreq (linux/if.h): name, and flags or the hardware type
+_LOOPBACK_FORWARDING = Path("/proc/sys/net/ipv4/conf/lo/forwarding")
+_ECMP_POLICY = "net.ipv4.fib_multipath_hash_policy"
+
+
+def obstacle(nic: str) -> str:
+    """Return why the VXLAN devices must do all tunnelling on a NIC, or "". Raises KernelError."""
+    with failures.as_kernel_error(f"device {nic}"), socket.socket(type=socket.SOCK_DGRAM) as sock:
+        _, kind = _IFREQ.unpack(fcntl.ioctl(sock, SIOCGIFHWADDR, _IFREQ.pack(nic.encode(), 0)))
+        _, flags = _IFREQ.unpack(fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(nic.encode(), 0)))
+        forwards = int(_LOOPBACK_FORWARDING.read_text())
+    if kind != ARPHRD_ETHER:
+        return "the host's interface is not Ethernet"  # the programs would misread its packets
+    if flags & IFF_NOARP:
+        return "the host's interface is a dummy device, or does not use ARP"
+    # The VXLAN device caches one next hop for each peer, but the programs would choose one for each flow.
+    if sysctls.read(_ECMP_POLICY):
+        return f"ECMP routes could reorder packets ({_ECMP_POLICY} is not 0)"
+    # bpf_fib_lookup answers only for an input device that forwards, and the host's own packets count as lo's.
+    return "" if forwards else "IPv4 forwarding is off (net.ipv4.conf.lo.forwarding)"

@@ -1,0 +1,94 @@
+"""Answers other hosts' requests for blocks, subnets and confirmations (networks/grant_requests.py)."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from meshd.core.state.addresses.grants import grant_item
+from meshd.errors import MeshdError, Unavailable
+from meshd.features.addresses.context import AddressContext
+from meshd.features.addresses.space import transfer
+from meshd.features.networks.grant_requests import Ask, news
+from meshd.features.networks.update import add_for
+from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
+from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.peers import Peers
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+NAMINGS_ALONG = 2
+"""How many of a network's newest successor appointments (a kind of grant) are sent along with an answer. The
+requesting host is expected to have the older ones.
+"""
+REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
+
+
+async def grant_or_refuse(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswer:
+    """Grant another host's request for a block or subnet, or return the reason for refusing it."""
+    cluster = ctx.cluster
+    try:
+        if asker == cluster.me or asker not in cluster.members:
+            raise Unavailable("addresses and subnets can only be granted to another member of the cluster")
+        if isinstance(ask, SubnetAsk):
+            return BlockAnswer(ask.request, (await add_for(cluster, ask),))
+        return BlockAnswer(ask.request, tuple(await transfer(ctx, asker, ask)))
+    except MeshdError as error:
+        return BlockAnswer(ask.request, (), error.what[:REFUSAL_MAX_CHARS])
+
+
+async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
+    """Answer a peer's request for a block or subnet."""
+    cluster = ctx.cluster
+    answer = await grant_or_refuse(ctx, peer, ask)
+    namings = _appointment_grants(cluster, (item.id for item in answer.grants))
+    cluster.peers.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
+
+
+def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
+    """Yield the tombstone of the last endpoint that used each individually granted address.
+
+    The next endpoint with that address reuses the old endpoint's id, so its record needs a higher version
+    than the tombstone. The requesting host may not have received the tombstone by gossip yet.
+    """
+    for grant in (item.body for item in grants):
+        if isinstance(grant, Grant) and grant.size == 1:
+            former = tables.usage.of(grant.network).former.get(grant.start, ())
+            found = [tables.store.get(Kind.ENDPOINT, endpoint) for endpoint in former]
+            yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
+
+
+def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
+    """Yield the latest grants that appoint successors in the networks of ``grants``.
+
+    The recipient of a block must have it confirmed by the successors, and may not know them yet.
+    """
+    book = tables.grants
+    for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
+        # The book also has appointments that are still being written. If one came back from a peer before
+        # it is stored, this host would conclude that it has lost state.
+        stored = [key for key in book.appointments(network) if tables.store.get(Kind.GRANT, key) is not None]
+        for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
+            if grant is not None and grant.parent != NO_PARENT:
+                yield news(grant_item(grant))
+
+
+async def confirm_grants(
+    tables: Tables, writer: RecordWriter, peers: Peers, alarms: Alarms, peer: HostId, hold: Hold
+) -> None:
+    """Confirm to a peer which of the grants listed in its request ``hold`` are on this host's disk.
+
+    Nothing is sent if none of them are, or if this host's state may be outdated.
+
+    A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
+    """
+    if alarms.state_in_doubt:
+        return
+    sound = tables.grants.is_uncontested
+    # List the grants before waiting for the disk write, which may not include grants that arrive later.
+    here = [key for key in hold.grants if sound(key)]
+    try:
+        await writer.on_disk()
+    except Unavailable:
+        return
+    known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
+    if known and not alarms.state_in_doubt:
+        peers.send(peer, [*_appointment_grants(tables, known), Held(known)])

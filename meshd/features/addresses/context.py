@@ -1,0 +1,18 @@
+"""The objects that address allocation uses."""
+
+from dataclasses import dataclass
+
+from meshd.core.plan.served import Served
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.system.agent.cluster import Cluster
+
+
+@dataclass(frozen=True)
+class AddressContext:
+    """Passed to the functions that reserve addresses."""
+
+    cluster: Cluster
+    grant_requests: GrantRequests  # asks other hosts for blocks
+    confirmations: Confirmations
+    served: Served  # services hold addresses too

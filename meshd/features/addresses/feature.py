@@ -1,0 +1,66 @@
+"""Address allocation: answers other hosts' requests for blocks, and confirms grants."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from meshd.core.plan.served import Served
+from meshd.core.state.store import Change
+from meshd.features.addresses import answers, changed, space
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.addresses.context import AddressContext
+from meshd.features.addresses.former import FormerAddresses
+from meshd.features.base import Feature
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
+from meshd.model import Kind
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+
+
+class AddressesFeature(Feature):
+    """Keeps this host supplied with address blocks, and gives blocks to other hosts."""
+
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, served: Served) -> None:
+        self.cluster = cluster
+        self.grant_requests = grant_requests
+        self.confirmations = Confirmations(cluster.me, cluster.grants)
+        self.former_addresses = FormerAddresses(cluster)
+        self.ctx = AddressContext(cluster, grant_requests, self.confirmations, served)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' requests for blocks, and follow the grants."""
+        cluster, confirmations = self.cluster, self.confirmations
+
+        def grant_changed(change: Change) -> None:
+            if change.item is not None:
+                confirmations.watch(change.key.id)
+
+        def takeover_changed(change: Change) -> None:
+            if change.item is None:
+                cluster.grants.provisional.discard(change.key.id)
+            else:
+                cluster.grants.provisional.add(change.key.id)
+
+        def report_changes() -> None:
+            alarm = changed.alarm(cluster, self.former_addresses, cluster.clock.wall_ms())
+            cluster.alarms.update(changed.CHANGED, alarm)
+
+        yield Hooks(
+            index={
+                Kind.GRANT: grant_changed,
+                Kind.TAKEOVER: takeover_changed,
+                Kind.FORMER_ADDRESS: self.former_addresses.changed,
+            },
+            on_message={
+                BlockAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
+                SubnetAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
+                Hold: cluster.tasks.in_background(
+                    partial(answers.confirm_grants, cluster, cluster.writer, cluster.peers, cluster.alarms)
+                ),
+                Held: confirmations.note_confirmed,
+            },
+            jobs=[
+                Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),
+                Job(report_changes),
+            ],
+        )

@@ -1,0 +1,154 @@
+"""Remembers the address that each of this host's containers last had, so that it gets the address back.
+
+A record is written with an endpoint's tombstone, and stays until the container's next tombstone replaces it.
+It reserves nothing: other endpoints can get the address, but get it last (state/addresses/allocation.py).
+"""
+
+import hashlib
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+
+import msgspec
+import structlog
+
+from meshd.core.state import compose
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import Allocation
+from meshd.core.state.indexed import IndexedDict
+from meshd.core.state.store import Change
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.features.addresses.obtain import Recipient
+from meshd.model import ID_BYTES, ContainerRef, EndpointId, FormerAddress, Item, Key, Kind, NetworkId, Version
+from meshd.system.agent.tables import Tables
+
+log = structlog.get_logger("meshd.addresses")
+
+REMEMBERED_MAX = 1024  # per host; a bridge has no more ports than that
+LONG_RUN_MS = 600_000  # a named container that ran this long is likely to be started again
+
+
+class FormerAddresses(IndexedDict[bytes, FormerAddress]):
+    """This host's records of former addresses, by record id."""
+
+    def __init__(self, tables: Tables) -> None:
+        super().__init__()
+        self._tables = tables
+        self._serial = 0
+
+    def _index_keys(self, value: FormerAddress) -> list[Hashable]:
+        container = value.container
+        scope = (value.network, container.runtime)
+        return [scope, (*scope, "id", container.id), (*scope, "name", container.name)]
+
+    def changed(self, change: Change) -> None:
+        """Follow a change to a record."""
+        before = self.pop(change.key.id, None)
+        if before is not None and before.is_kept:
+            self._tables.usage.unkeep_for_return(before.network, before.index, _rank(before))
+        if isinstance(body := change.body, FormerAddress):
+            self[change.key.id] = body
+            self._serial = max(self._serial, body.serial)
+            if body.is_kept:
+                self._tables.usage.keep_for_return(body.network, body.index, _rank(body))
+
+    def on(self, network: NetworkId, runtime: str) -> list[FormerAddress]:
+        """Return the former addresses of a runtime's containers on a network, oldest release first."""
+        return sorted((self[id_] for id_ in self._keys_for((network, runtime))), key=lambda each: each.serial)
+
+    def of(self, network: NetworkId, container: ContainerRef, ifname: str) -> list[FormerAddress]:
+        """Return a container's former addresses, best first. A new container gets those of its namesake."""
+        ids = self._matching(network, container, "id") or self._matching(network, container, "name")
+        return sorted((self[id_] for id_ in ids), key=lambda each: (each.ifname != ifname, -each.serial))
+
+    def _matching(self, network: NetworkId, container: ContainerRef, field: str) -> set[bytes]:
+        value = container.id if field == "id" else container.name
+        return {*self._keys_for((network, container.runtime, field, value))} if value else set()
+
+    def is_free(self, former: FormerAddress) -> bool:
+        """Return whether no endpoint has or awaits a former address."""
+        return former.index not in self._tables.usage.of(former.network).holders
+
+    def remember(self, endpoints: Iterable[EndpointId], now_ms: int) -> tuple[list[Item], list[Key]]:
+        """Return the records to write and the records to drop when these local endpoints are released."""
+        tables, new, dropped = self._tables, dict[bytes, FormerAddress](), set[bytes]()
+        for id_ in endpoints:
+            endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
+            if endpoint is None or attachment is None or (container := attachment.container) is None:
+                continue
+            if ran_long := bool(container.name) and now_ms - endpoint.created_ms >= LONG_RUN_MS:
+                container = msgspec.structs.replace(container, restartable=True)
+            namesakes, origin = (
+                self._matching(endpoint.network, container, "name"),
+                compose.origin(endpoint.labels),
+            )
+            is_service = bool(container.name and origin.service) and not origin.one_off
+            self._serial += 1
+            former = FormerAddress(
+                endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial,
+                recreatable=ran_long or is_service or any(self[each].recreatable for each in namesakes),
+            )  # fmt: skip
+            new[_id(former)] = former
+            dropped |= {each for each in namesakes if self[each].ifname == attachment.ifname}
+        dropped -= new.keys()
+        if len(self) + len(new) > REMEMBERED_MAX:
+            staying = {id_: each for id_, each in (self | new).items() if id_ not in dropped}
+            dropped.update(
+                sorted(staying, key=lambda id_: self._retention_rank(staying[id_]))[:-REMEMBERED_MAX]
+            )
+        items = [self._item(each) for id_, each in new.items() if id_ not in dropped]
+        return items, [Key(Kind.FORMER_ADDRESS, id_) for id_ in dropped if id_ in self]
+
+    def removed(self, formers: Iterable[FormerAddress]) -> list[Item]:
+        """Return records that mark containers as removed. A namesake still gets the address if it is free."""
+        replace = msgspec.structs.replace
+        return [
+            self._item(replace(each, container=replace(each.container, restartable=False)))
+            for each in formers
+            if self.get(_id(each)) == each
+        ]
+
+    def _retention_rank(self, former: FormerAddress) -> tuple[bool, bool, int]:
+        return former.network in self._tables.networks, former.is_kept, _rank(former)
+
+    def _item(self, former: FormerAddress) -> Item:
+        before = self._tables.store.get(Kind.FORMER_ADDRESS, _id(former))
+        counter = before.version.counter + 1 if before is not None else 0
+        return Item(
+            Kind.FORMER_ADDRESS, _id(former), Version(former.serial, counter, self._tables.me), former
+        )
+
+
+def _rank(former: FormerAddress) -> int:
+    """Order kept addresses for when they run short: removed containers lose theirs first, then the oldest."""
+    return former.serial + (former.container.restartable << 64)
+
+
+def _id(former: FormerAddress) -> bytes:
+    container = former.container
+    key = (former.network, container.runtime, container.id or container.name or former.index, former.ifname)
+    return hashlib.blake2b(msgspec.msgpack.encode(key), digest_size=ID_BYTES).digest()
+
+
+async def recover(
+    to: Recipient,
+    formers: Sequence[FormerAddress],
+    allot: Callable[[tuple[bytes, ...]], Awaitable[Allocation]],
+) -> Allocation | None:
+    """Reserve the first of ``formers`` that is free, by calling ``allot``. Return None if that fails.
+
+    Only one is tried, because the attempt may have to wait for the host that now owns the address.
+    """
+    holders = to.cluster.usage.of(to.network.id).holders
+    for former in formers:
+        if former.index not in holders and _is_automatic(to.layout, former.index):
+            try:
+                return await allot(former.ips)
+            except (BadRequest, Conflict, Unavailable) as error:
+                log.info("former address not available", container=former.container.name, error=error.what)
+                break
+    return None
+
+
+def _is_automatic(layout: Layout, index: int) -> bool:
+    """Return whether an index may be assigned to an endpoint that did not ask for it."""
+    space = layout.space_at(index)
+    return space is not None and space.auto[0] <= index < space.auto[1]

@@ -1,0 +1,238 @@
+"""Reserves an index for an endpoint, from this host's blocks or by requesting a block from its owner.
+
+state/addresses/allocation.py chooses the address and the host to ask. This module sends the requests and
+waits.
+"""
+
+from collections.abc import Set
+from typing import NamedTuple
+
+import msgspec
+
+from meshd import shell
+from meshd.config import GRANT_DEPTH_MAX_ONE
+from meshd.core.node import Node
+from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
+from meshd.core.state.addresses.confirm import Unconfirmed
+from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.addresses.context import AddressContext
+from meshd.features.networks.grant_requests import Refusal
+from meshd.features.networks.networks import book_for, check_gives_addresses
+from meshd.features.networks.peer_waits import not_taken_over
+from meshd.model import EndpointId, HostId, Item, NetworkId
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+
+BLOCK_ASKS_MAX = 4
+"""How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
+RANGE_TRIES = 16
+"""How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
+HOSTS_NAMED = 3  # the most hosts that one error message lists
+
+
+class Recipient(NamedTuple):
+    """The endpoint for which addresses are being reserved."""
+
+    ctx: AddressContext
+    network: Item
+    layout: Layout
+    endpoint: EndpointId = b""
+    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this recipient
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster in which the addresses are reserved."""
+        return self.ctx.cluster
+
+
+async def reserve(to: Recipient, want: int | None = None) -> int:
+    """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
+
+    Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
+    addresses.
+    """
+    if want is not None:
+        space = to.layout.space_at(want)
+        if space is None:
+            raise ValueError("the index is not in this network")
+        return await reserve_exactly(to, space, want)
+    refused: list[Unavailable] = []
+    for space in to.layout.spaces:
+        try:
+            return await _reserve_any(to, space)
+        except Unavailable as error:
+            refused.append(error)
+    full = [error for error in refused if isinstance(error, Full)]
+    if len(full) == len(refused):
+        raise Full(to.layout.name, sum(error.usable for error in full))
+    raise next(error for error in refused if not isinstance(error, Full))
+
+
+async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
+    """Reserve the index ``want``, requesting it from the host that owns it if necessary.
+
+    If the index has been transferred too often, the current owner returns it to an earlier owner. This host
+    then asks that earlier owner.
+    """
+    tried: set[HostId] = set()
+    given: list[Item] = []
+    for number in range(GRANT_DEPTH_MAX_ONE):
+        found = _try_reserve(to, space, tried, want)
+        if isinstance(found, int):
+            return found
+        if isinstance(found, Unconfirmed):
+            await wait_for_confirmation(to.cluster, to.ctx.confirmations, found)
+        elif found.owners[0] in to.cluster.forgotten:
+            raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
+        # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
+        # owner has just handed the index to a host that it considers alive.
+        elif not number:
+            tried |= unreachable_owners(to.cluster, space.network)
+        if isinstance(found, NeedBlock) and found.owners[0] not in tried:
+            # No other host can grant the index, so a refusal by its owner is raised to the caller.
+            tried.add(found.owners[0])
+            given = await to.ctx.grant_requests.block(
+                found.owners[0], space.network, found.size, want, proof=given
+            )
+    return _index(_try_reserve(to, space, tried, want))
+
+
+async def wait_for_confirmation(
+    cluster: Cluster, confirmations: Confirmations, unconfirmed: Unconfirmed
+) -> None:
+    """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
+    missing = sorted(map(cluster.host_name, await confirmations.settled(cluster, unconfirmed.grants)))
+    if missing:
+        named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
+        raise Unavailable(
+            f"{unconfirmed.what}: {named}, which may inherit it, must first store the grant on disk, "
+            "because a member runs an earlier version of meshd",
+            f"bring {named} back, or attach on a host that already has addresses; if {missing[0]} is "
+            f"permanently off: {shell.forget(missing[0])}",
+        )
+
+
+async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
+    """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
+    found = _try_reserve(to, space, set())
+    if isinstance(found, int):
+        return found
+    cluster, network = to.cluster, to.network.id
+    tried = unreachable_owners(cluster, network)
+    unconfirmed: Unavailable | None = None
+    refusals: list[Unavailable] = []
+    async with cluster.locks.block_request_lock(network):
+        try:
+            for number in range(BLOCK_ASKS_MAX + len(cluster.members)):
+                found = _try_reserve(to, space, tried)
+                if isinstance(found, int):
+                    return found
+                if isinstance(found, Unconfirmed):
+                    unconfirmed = None
+                    try:
+                        await wait_for_confirmation(cluster, to.ctx.confirmations, found)
+                    except Unavailable as error:
+                        unconfirmed = error
+                        tried.add(cluster.me)
+                    continue
+                owner = found.owners[0]
+                try:
+                    given = await to.ctx.grant_requests.block(owner, network, found.size, near=space.start)
+                except Unavailable as error:
+                    given = []
+                    refusals += [error] if isinstance(error, Refusal) else []
+                if given and cluster.me in tried:
+                    # Try this host's blocks again: the block just received may get confirmed even though the
+                    # older blocks did not.
+                    tried.discard(cluster.me)
+                    tried.add(owner)
+                elif not given or number >= BLOCK_ASKS_MAX:
+                    tried.add(owner)
+            return _index(_try_reserve(to, space, {*tried, *cluster.members}))
+        except Unavailable as error:
+            raise unconfirmed or _with_refusal_cause(
+                cluster, cluster.node, cluster.alarms, space, error, refusals
+            ) from None
+
+
+def _with_refusal_cause(
+    tables: Tables,
+    node: Node,
+    alarms: Alarms,
+    space: IndexSpace,
+    error: Unavailable,
+    refusals: list[Unavailable],
+) -> Unavailable:
+    """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
+    if isinstance(error, Full) or alarms.allocation_stopped:
+        return error
+    for holding in free_space_by_owner(space, tables.grants, tables.usage):
+        if holding.free and holding.owner in tables.forgotten:
+            name = tables.host_name(holding.owner)
+            what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
+            return not_taken_over(tables, node, f"{what} and was forgotten")
+    return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
+
+
+async def reserve_within(to: Recipient, within: Prefix) -> int:
+    """Reserve an index whose address is in the range ``within``. Raises BadRequest, Unavailable."""
+    cluster = to.cluster
+    first = to.layout.index_of(within.network_address.packed)
+    space = None if first is None else to.layout.space_at(first)
+    if first is None or space is None:
+        raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
+    part = msgspec.structs.replace(space, auto=space.auto_part(first, first + within.num_addresses))
+    try:
+        return _index(_try_reserve(to, part, {*cluster.members}))
+    except Unavailable as error:
+        full = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
+    used = cluster.usage.of(to.network.id).holders
+    start, end = part.auto
+    for _ in range(RANGE_TRIES if end > start else 0):
+        index = start + int.from_bytes(cluster.entropy(8), "big") % (end - start)
+        if index not in used and space.why_reserved(index) is None:
+            try:
+                return await reserve(to, index)
+            except (Unavailable, Conflict) as error:
+                full = Unavailable(f"no free address in {within}: {error.what}", error.hint)
+    raise full
+
+
+def _try_reserve(
+    to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
+) -> int | NeedBlock | Unconfirmed:
+    """Reserve and return a free index, or return the step that has to come first.
+
+    That step is to request a block (NeedBlock), or to wait until a grant is confirmed (Unconfirmed).
+
+    This function never awaits, so two attaches cannot get the same index. It also checks on every call that
+    allocation is still allowed: while the caller waited, this host may have learnt that its state is
+    outdated.
+    """
+    cluster = to.cluster
+    check_gives_addresses(cluster.alarms)
+    book = book_for(cluster, to.network, to.layout)
+    try:
+        index = choose(
+            space, book, cluster.usage, cluster.me, cluster.clock.now(),
+            want=want, mine=to.mine, tried=tried, name_of=cluster.host_name,
+        )  # fmt: skip
+    except (NeedBlock, Unconfirmed) as need:
+        return need
+    cluster.usage.reserve(space.network, index, to.endpoint)
+    return index
+
+
+def _index(found: int | NeedBlock | Unconfirmed) -> int:
+    if not isinstance(found, int):
+        raise Unavailable(found.what, found.hint)
+    return found
+
+
+def unreachable_owners(tables: Tables, network: NetworkId) -> set[HostId]:
+    """Return the hosts that own blocks of a network and are not alive in this host's view."""
+    owners = {owner for owner, _ in tables.grants.blocks(network) if owner is not None}
+    return owners - set(tables.alive())

@@ -1,0 +1,156 @@
+"""Prefetches address blocks for this host, and grants parts of its own blocks to hosts that ask.
+
+state/addresses/blocks.py decides which blocks are granted. addresses/obtain.py reserves addresses in them.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from meshd.config import BLOCK_SHARE
+from meshd.core.state.addresses import blocks
+from meshd.core.state.addresses.allocation import free_space_by_owner, is_running_low
+from meshd.core.state.addresses.confirm import Unconfirmed
+from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.layout import IndexSpace, Layout
+from meshd.core.state.addresses.singles import SingleSpace, pseudo_network_id, space_of
+from meshd.errors import Unavailable
+from meshd.features.addresses import split
+from meshd.features.addresses.context import AddressContext
+from meshd.features.addresses.obtain import unreachable_owners, wait_for_confirmation
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.networks import facts, is_local, live, with_granted_subnets
+from meshd.features.networks.peer_waits import check_fresh
+from meshd.messages import BlockAsk
+from meshd.model import HostId, Item, Kind, Network, NetworkId
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+
+def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
+    """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
+    if not is_local(network) and any(
+        map(_is_low_predicate(cluster, cluster.clock), Layout.of(network).spaces)
+    ):
+        cluster.tasks.background(fetch, cluster, grant_requests, network.id)
+
+
+def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
+    """Fetch a block, in the background, for each network in which this host owns none. Call periodically.
+
+    The host's first attach then does not depend on another host being up. Networks too small to give every
+    host a share are skipped: their addresses go only to hosts that need them.
+    """
+    hosts = len(cluster.alive())
+    if hosts < 2 or cluster.draining or cluster.alarms.allocation_stopped:
+        return
+    for item in live(cluster):
+        if is_local(item) or facts(item).removing or cluster.grants.owned(item.id, cluster.me):
+            continue
+        if any(space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in Layout.of(item).spaces):
+            cluster.tasks.background(fetch, cluster, grant_requests, item.id)
+
+
+def _is_low_predicate(tables: Tables, clock: Clock) -> Callable[[IndexSpace], bool]:
+    return lambda space: is_running_low(space, tables.grants, tables.usage, tables.me, clock.now())
+
+
+async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
+    """Ask other live hosts for an address block until a host grants one.
+
+    The host that can grant the most addresses is asked first.
+
+    Failures are ignored: an attach that needs an address asks again and reports the error.
+    """
+    item = cluster.store.get(Kind.NETWORK, network_id)
+    if item is None or item.dead:
+        return
+    away = {cluster.me, *unreachable_owners(cluster, network_id)}
+    with cluster.locks.fetching(network_id) as first:
+        if not first:
+            return
+        async with cluster.locks.block_request_lock(network_id):
+            for space in filter(
+                _is_low_predicate(cluster, cluster.clock),
+                Layout.of(with_granted_subnets(cluster, item)).spaces,
+            ):
+                for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
+                    if holding.owner in away or not holding.givable:
+                        continue
+                    with suppress(Unavailable):
+                        if await grant_requests.block(
+                            holding.owner, network_id, space.size, near=space.start
+                        ):
+                            return
+
+
+async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[Item]:
+    """Grant some of this host's addresses to ``asker``, and return the grants. Raises Unavailable, Conflict.
+
+    This host stops using the addresses as soon as it has chosen them, and writes the grants to disk before it
+    answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
+    """
+    cluster = ctx.cluster
+    await check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+    space = await _requested_range(cluster, cluster.writer, ask)
+    if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
+        return [grant]
+    try:
+        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+    except Unconfirmed as unconfirmed:
+        await wait_for_confirmation(cluster, ctx.confirmations, unconfirmed)
+        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+    for grant in grants:
+        cluster.grants.add(grant)
+    await cluster.writer.commit(grants)
+    if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
+        # The peer can validate these grants only with their root: the grant that gives all addresses that are
+        # allocated singly to the network's creator. The peer may not have that grant yet.
+        return [grant_item(first), *grants]
+    return grants
+
+
+async def _requested_range(tables: Tables, writer: RecordWriter, ask: BlockAsk) -> IndexSpace:
+    """Return the range of indices in which the requested addresses lie. Raises Unavailable."""
+    item = tables.store.get(Kind.NETWORK, ask.network)
+    if item is None and ask.exact and ask.size == 1:
+        item = next((each for each in live(tables) if pseudo_network_id(each.id) == ask.network), None)
+        if item is not None:
+            if split.creator(tables, item.id) == tables.me:
+                await split.write_root(tables, writer, item.id)
+            return space_of(item.id, facts(item).name, ask.start, "the address")
+    if item is None or not isinstance(item.body, Network):
+        raise Unavailable("the network is not known here, or was removed")
+    space = Layout.of(with_granted_subnets(tables, item)).space_at(ask.start)
+    if space is None or (ask.exact and ask.start + ask.size > space.end):
+        raise Unavailable("no subnet known to this host contains these addresses")
+    return space
+
+
+def _choose_grants(
+    tables: Tables, alarms: Alarms, clock: Clock, space: IndexSpace, asker: HostId, ask: BlockAsk
+) -> list[Item]:
+    # Allocation may have stopped while this host waited for other hosts to confirm a grant.
+    if alarms.allocation_stopped:
+        raise Unavailable(
+            f"{tables.host_name(tables.me)} has stopped allocating addresses: {alarms.allocation_stopped}"
+        )
+    use, alive = tables.usage.of(ask.network), tables.alive()
+    # A recently released address is normally not granted, but it is if the peer asks for that very address.
+    busy = {*use.used} if ask.exact else use.busy(clock.now())
+    if isinstance(space, SingleSpace):
+        users = [tables.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
+        if all(user is not None and user.host == asker for user in users):
+            # No endpoint outside the requesting host uses the address, so the address may be granted.
+            busy.discard(ask.start)
+    cut = partial(
+        blocks.transfer, tables.grants, space, tables.me, asker,
+        size=ask.size, exact=ask.start if ask.exact else None, live=len(alive), alive=alive,
+    )  # fmt: skip
+    if use.kept and not ask.exact:
+        with suppress(Unavailable):  # stopped containers lose their addresses only if no others are free
+            return cut(busy=busy | use.kept.keys())
+    return cut(busy=busy)

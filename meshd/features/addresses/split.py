@@ -1,0 +1,224 @@
+"""Reserves an IPv4 or IPv6 address on its own, without the other address that has the same index.
+
+The index is first *split*: a grant records that its two addresses are from now on allocated separately. This
+host writes that grant, or asks the index's owner to. state/addresses/singles.py has the rules; this module
+sends the requests and waits.
+"""
+
+from meshd import shell
+from meshd.core.node import Node
+from meshd.core.state.addresses.confirm import Unconfirmed
+from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import (
+    grant_index_of,
+    index_or_hash,
+    pseudo_network_id,
+    root_grant,
+    space_of,
+    split,
+    split_grant,
+)
+from meshd.errors import AddressInUse, Unavailable
+from meshd.features.addresses import obtain
+from meshd.features.addresses.context import AddressContext
+from meshd.features.addresses.obtain import Recipient
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.networks import by_id, is_local
+from meshd.features.networks.peer_waits import not_taken_over
+from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+
+async def reserve_single(to: Recipient, ip: bytes) -> None:
+    """Reserve ``ip`` but not the other IP family's address at its index. Raises Conflict, Unavailable."""
+    cluster, network, layout = to.cluster, to.network.id, to.layout
+    singles, index = pseudo_network_id(network), layout.index_of(ip)
+    if is_local(to.network):
+        whole = cluster.usage.of(network).holders.get(index_or_hash(layout, ip), ())
+        holders = {id_ for id_ in whole if not cluster.usage.uses(id_, singles)}
+        holders = (holders | {*cluster.usage.of(singles).holders.get(grant_index_of(ip), ())}) - to.mine
+        if holders:
+            what = f"{text_ip(ip)} of network {layout.name} is in use"
+            raise AddressInUse(what, holders)
+        return
+    await _acquire_address(to, ip)
+    space = None if index is None else layout.space_at(index)
+    if index is not None and space is not None and space.why_reserved(index) is None:
+        async with cluster.locks.split_lock(network, index):
+            await _split(to, index)
+
+
+async def _acquire_address(to: Recipient, ip: bytes) -> None:
+    """Become the owner of the individual address ``ip`` and reserve it, leaving its index untouched."""
+    cluster, place = to.cluster, grant_index_of(ip)
+    single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
+    try:
+        if cluster.grants.genesis(single.network) is None:
+            await _obtain_root(
+                cluster, cluster.writer, cluster.node, to.ctx.grant_requests, to.network.id, place
+            )
+        await obtain.reserve_exactly(to, single, place)
+    except Unavailable as error:
+        owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
+        if error.hint or owner is None:
+            raise
+        name = cluster.host_name(owner)
+        hint = (
+            f"if {name} runs an earlier version of meshd, upgrade it: earlier versions cannot transfer an "
+            "address separately from its pair"
+        )
+        raise Unavailable(error.what, hint) from None
+
+
+async def _obtain_root(
+    tables: Tables,
+    writer: RecordWriter,
+    node: Node,
+    grant_requests: GrantRequests,
+    network: NetworkId,
+    place: int,
+) -> None:
+    """Obtain a network's root grant for singly allocated addresses (``write_root``) from its creator.
+
+    The same request asks for one such address, which the number ``place`` identifies.
+
+    The creator must write the root grant itself. If it received a grant in its own name that it did not
+    write, it would conclude that it has lost state. Raises Unavailable.
+    """
+    host = creator(tables, network)
+    if host is None:
+        hint = "retry once this host has synced with the other hosts"
+        raise Unavailable("this host does not know yet which host created the network", hint)
+    if host == tables.me:
+        await write_root(tables, writer, network)
+    elif host in tables.forgotten:
+        raise not_taken_over(
+            tables, node, f"host {tables.host_name(host)} created the network and was forgotten"
+        )
+    elif host in tables.alive():
+        await grant_requests.block(host, pseudo_network_id(network), 1, place)
+    else:
+        name = tables.host_name(host)
+        raise Unavailable(
+            f"host {name}, which created the network and grants unpaired addresses, is not alive",
+            f"bring {name} back, or omit --ip for one IP family; "
+            f"if it is permanently off: {shell.forget(name)}",
+        )
+
+
+async def _split(to: Recipient, index: int) -> None:
+    """Split an index: have its owner record that its IPv4 and IPv6 addresses are allocated separately.
+
+    If an endpoint has reserved the whole index but uses only one of the addresses, the endpoint keeps that
+    address.
+
+    If another host wrote the split, wait until every host that could inherit the index has stored the split.
+    If this host wrote it, no wait is needed, because this host's indices are inherited only after it is
+    permanently gone.
+
+    Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
+    """
+    cluster, network = to.cluster, to.network.id
+    told = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
+    if split_grant(cluster.grants, network, index) is None:
+        holders = {*cluster.usage.of(network).holders.get(index, ())} - to.mine
+        using = {id_: _only_used_address(to, id_, index) for id_ in holders}
+        owner = cluster.grants.owner_of(network, index)
+        if not holders or owner is None or owner == cluster.me:
+            await _split_here(to, index, using)
+        elif owner in cluster.alive():
+            await to.ctx.grant_requests.block(owner, network, 1, index)
+        else:
+            name = cluster.host_name(owner)
+            what = f"{told} belong to host {name}, which is not alive"
+            raise Unavailable(
+                what,
+                f"choose another address, or bring {name} back; "
+                f"if it is permanently off: {shell.forget(name)}",
+            )
+    key = split_grant(cluster.grants, network, index)
+    if key is None:
+        raise Unavailable(f"{told} cannot be allocated separately", "choose another address")
+    grant = cluster.grants.grant(key)
+    if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
+        await obtain.wait_for_confirmation(
+            cluster, to.ctx.confirmations, Unconfirmed(told, [key], "were split for separate allocation")
+        )
+
+
+async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
+    """Obtain an index from its owner, and record that its IPv4 and IPv6 addresses are allocated separately.
+
+    ``using`` maps each endpoint that uses one of the index's addresses to that address.
+    """
+    cluster, network = to.cluster, to.network.id
+    keeper = to._replace(endpoint=cluster.entropy(ID_BYTES))
+    try:
+        for id_, ip in using.items():
+            await _acquire_address(keeper._replace(mine={id_}), ip)
+        await obtain.reserve(keeper._replace(mine=to.mine | using.keys()), index)
+        item = split(cluster.grants, network, index, cluster.me)
+        cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
+        await cluster.writer.commit([item])
+    except Unavailable:
+        # The failure is harmless if the owner has already made the two addresses separately allocatable.
+        if split_grant(cluster.grants, network, index) is None:
+            raise
+    finally:
+        cluster.usage.unreserve(keeper.endpoint)
+
+
+def _only_used_address(to: Recipient, id_: EndpointId, index: int) -> bytes:
+    """Return the one address of an index that an endpoint uses. Raises Conflict if it uses both."""
+    uses, singles = to.cluster.usage.indices_of(id_), pseudo_network_id(to.network.id)
+    ips = to.layout.ips(index)
+    found = [ip for ip in ips if (singles, grant_index_of(ip)) in uses]
+    if len(found) != 1:
+        what = f"{' and '.join(map(text_ip, ips))} are in use by endpoint {id_.hex()}"
+        raise AddressInUse(what, [id_])
+    return found[0]
+
+
+async def split_for(ctx: AddressContext, network: NetworkId, index: int) -> Item | None:
+    """Handle a peer's request for an index of which an endpoint uses only one address (IPv4 or IPv6).
+
+    The index is split, so that its other address can be allocated separately. Returns the grant that records
+    the split, or None if no such endpoint exists and the index is not split. Raises Conflict, Unavailable.
+    """
+    cluster = ctx.cluster
+    if network not in cluster.networks:
+        return None
+    holders, singles = cluster.usage.of(network).holders.get(index, ()), pseudo_network_id(network)
+    uses_one = any(cluster.usage.uses(id_, singles) for id_ in holders)
+    if not uses_one and split_grant(cluster.grants, network, index) is None:
+        return None
+    # Wait until any concurrent change that separates this index's two addresses is on disk.
+    async with cluster.locks.split_lock(network, index):
+        if split_grant(cluster.grants, network, index) is None:
+            item = by_id(cluster, network)
+            await _split(Recipient(ctx, item, Layout.of(item)), index)
+    key = split_grant(cluster.grants, network, index)
+    grant = None if key is None else cluster.grants.grant(key)
+    return None if grant is None else grant_item(grant)
+
+
+def creator(tables: Tables, network: NetworkId) -> HostId | None:
+    """Return the host that created a network, or None if that is not known yet."""
+    first = tables.grants.genesis(network)
+    return None if first is None else first.owner
+
+
+async def write_root(tables: Tables, writer: RecordWriter, network: NetworkId) -> Item:
+    """Write the root grant for a network's addresses that are allocated singly, not as an IPv4/IPv6 pair.
+
+    The grant makes the network's creator the first owner of all such addresses. Only the creator may call
+    this function, or its successor if the creator was forgotten. Raises Unavailable.
+    """
+    item = root_grant(tables.grants, network)
+    if item is None:
+        raise Unavailable("this host does not know yet which host created the network")
+    if tables.store.get(item.kind, item.id) is None:
+        await writer.commit([item])
+    return item

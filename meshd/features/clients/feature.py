@@ -1,0 +1,60 @@
+"""Connects WireGuard clients to the daemon."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.features.base import Feature, LazyPart
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.context import EndpointContext
+from meshd.model import Kind
+from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.query import Handler
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+if TYPE_CHECKING:
+    from meshd.features.clients.context import ClientContext
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.clients.routes import ROUTES
+
+    return ROUTES
+
+
+class ClientsFeature(Feature):
+    """Lets laptops and phones join a network through this host."""
+
+    routes = (Deferred(("/v1/clients",), _routes),)
+
+    def __init__(self, endpoint_ctx: EndpointContext, resolver: Resolver, host_key: bytes) -> None:
+        def build() -> "ClientContext":
+            from meshd.features.clients.context import ClientContext
+
+            return ClientContext(endpoint_ctx, host_key)
+
+        # An endpoint whose client record was lost needs the part too, which then cuts it off.
+        self.part = LazyPart(
+            endpoint_ctx.cluster,
+            build,
+            {Kind.LOCAL_CLIENT: lambda _: True, Kind.ATTACHMENT: lambda each: each.ifname == CLIENT_IFNAME},
+        )
+        self.resolver = resolver
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Load the rest of the package when this host has a client, or is asked about clients."""
+        yield from self.part.hooks()
+        yield Hooks(queries=[Deferred(("clients", "client-remove"), self._handlers)])
+
+    @on_demand
+    async def _handlers(self) -> list[Handler]:
+        from meshd.features.clients import listing, removal
+
+        ctx = await self.part.get()
+        return [
+            listing.LIST.answered_by(partial(listing.list_here, ctx)),
+            removal.REMOVE.answered_by(partial(removal.remove_here, ctx)),
+        ]

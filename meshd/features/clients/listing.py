@@ -1,0 +1,88 @@
+"""Lists the clients of all hosts, by asking each host for its own."""
+
+import base64
+from contextlib import suppress
+
+import msgspec
+import trio
+
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.labels import to_mapping
+from meshd.errors import MeshdError
+from meshd.features.clients.context import ClientContext
+from meshd.features.clients.helper import Served
+from meshd.features.clients.records import ClientId
+from meshd.features.hosts import queries
+from meshd.model import text_id, text_ip
+from meshd.system.agent.query import Query
+from meshd.system.http.route import NOTHING, EmptyShape
+
+REFRESH_S = 3.0  # how long a listing waits for the helper's current report
+PENDING = Served("it is being set up")
+
+
+class ClientShape(msgspec.Struct, frozen=True):
+    """A laptop or phone that joins a network with plain WireGuard.
+
+    ``state`` is "ready" if the client can connect, "down" if it cannot, and "unknown" if its host does not
+    answer; ``problem`` then says why. ``port`` is the UDP port on its host. ``handshake`` is the Unix time of
+    its latest WireGuard handshake. Values that are not known are null.
+    """
+
+    name: str
+    network: str
+    host: str
+    ips: list[str]
+    labels: dict[str, str]
+    state: str
+    problem: str = ""
+    port: int | None = None
+    public_key: str | None = None
+    handshake: int | None = None
+
+
+LIST = Query("clients", EmptyShape, list[ClientShape])
+
+
+def describe(ctx: ClientContext, id_: ClientId) -> ClientShape:
+    """Describe one of this host's clients."""
+    cluster, client = ctx.cluster, ctx.table[id_]
+    served = ctx.keeper.served.get(id_, PENDING)
+    return ClientShape(
+        name=client.name,
+        network=cluster.networks.display_name(client.network) or text_id(client.network),
+        host=cluster.host_name(cluster.me),
+        ips=[*map(text_ip, client.ips)],
+        labels=to_mapping(client.labels),
+        state="down" if served.problem else "ready",
+        problem=served.problem,
+        port=client.port,
+        public_key=base64.b64encode(client.public_key).decode(),
+        handshake=served.handshake or None,
+    )
+
+
+async def list_here(ctx: ClientContext, _request: EmptyShape) -> list[ClientShape]:
+    """Answer the query LIST."""
+    if ctx.table and ctx.cluster.ready:
+        with trio.move_on_after(REFRESH_S), suppress(MeshdError):
+            await ctx.keeper.sync(handshakes=True)
+    return [describe(ctx, id_) for id_ in ctx.table]
+
+
+async def list_all(ctx: ClientContext) -> list[ClientShape]:
+    """List all clients. Those of a host that does not answer are known only by their endpoints."""
+    cluster = ctx.cluster
+    answers, errors = await queries.ask_live(cluster, cluster.members.keys() - cluster.gone(), LIST, NOTHING)
+    found = [each for answer in answers.values() for each in answer]
+    for host, error in errors.items():
+        for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(host)):
+            if endpoint.ifname == CLIENT_IFNAME:
+                network = cluster.networks.display_name(endpoint.network) or text_id(endpoint.network)
+                ips, labels = [*map(text_ip, endpoint.ips)], to_mapping(endpoint.labels)
+                found.append(
+                    ClientShape(
+                        endpoint.name, network, cluster.host_name(host), ips, labels, "unknown", error
+                    )
+                )
+    return sorted(found, key=lambda each: (each.network, each.name, each.host))

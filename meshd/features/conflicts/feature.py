@@ -1,0 +1,37 @@
+"""Concurrent changes: tells the operator when an edit has lost."""
+
+from collections.abc import Iterator
+
+from meshd.core.state import edits
+from meshd.features.base import Feature
+from meshd.features.conflicts import replaced
+from meshd.features.conflicts.lostaddresses import LostAddresses
+from meshd.model import Kind
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.reports import Outranked
+
+
+class ConflictsFeature(Feature):
+    """Follows the records that operators edit, and reports this host's lost edits."""
+
+    routes = (replaced.ROUTE,)
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.notices = replaced.Notices(cluster)
+        self.lost_addresses = LostAddresses(cluster)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Check each new version of an edited record."""
+        notices = self.notices
+        yield Hooks(
+            index={Kind.REPLACED: notices.load},
+            on_record=dict.fromkeys(edits.KINDS, notices.changed),
+            on_event={Outranked: lambda event: notices.check(event.item)},
+            jobs=[Job(notices.review)],
+        )
+        yield Hooks(
+            index={Kind.LOST_ADDRESS: self.lost_addresses.load},
+            on_record={Kind.SERVICE: self.lost_addresses.service_changed},
+            jobs=[Job(self.lost_addresses.review)],
+        )

@@ -1,0 +1,223 @@
+"""Keeps the edits that have lost to concurrent ones, and reports them until the operator has dealt with them.
+
+The host that acknowledged an edit reports its loss. An earlier version of meshd cannot, so every host that
+had such a version's edit reports it instead.
+"""
+
+import itertools
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.state import edits
+from meshd.core.state.store import Change
+from meshd.core.wire.codec import decode_item, encode_item
+from meshd.features.conflicts import describe
+from meshd.features.conflicts.lostaddresses import LostAddresses
+from meshd.features.networks import twins
+from meshd.features.policy import records, rulehistory
+from meshd.features.services import labelspec
+from meshd.features.services.table import service_id
+from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Update
+from meshd.system.http.route import Call, Route
+
+log = structlog.get_logger()
+
+REPLACED = AlarmKind("change-replaced", check="state")
+HINT = "repeat the command if you still want its change; to accept the result"
+LISTED_MAX = 10  # `status` counts further lost edits, and the log lists them all
+# One command may write several records in turn, and end with the same settings as the edit that it replaced.
+SETTLE_S = 1.0
+
+
+class Notices:
+    """The lost edits that this host reports. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._lost: dict[bytes, Item] = {}  # the lost edits, by their record's id
+        self._reported: dict[bytes, None] = {}  # the ids of those that have been logged, oldest first
+        self._subjects: set[str] = set()  # the subjects of the active alarms
+        self._due = False  # whether a review is scheduled
+        self._saving = trio.Lock()
+
+    # --- noticing -------------------------------------------------------------------------------------------
+    def load(self, change: Change) -> None:
+        """Take up a lost edit that the daemon's previous run has saved."""
+        if isinstance(change.body, Replaced) and not self._saving.locked():
+            self._lost[change.key.id] = decode_item(change.body.record)
+
+    def changed(self, update: Update) -> None:
+        """Check whether a record's new version has replaced an edit, or settles an earlier loss."""
+        item, before, id_ = update.item, update.before, update.key.id
+        if item is None:
+            return
+        if update.sender is None and item.version.writer == self._cluster.me:
+            self._settle(item)
+        elif before is not None:
+            self.check(before)
+        if isinstance(item.body, Removed) and item.version.writer != self._cluster.me:
+            self._sweep(item)
+        if id_ in self._lost:
+            self._review_soon()
+
+    def check(self, edit: Item) -> None:
+        """Note ``edit`` as lost if the stored version of its record was written without knowledge of it."""
+        winner = self._cluster.store.lookup(edit.key)
+        if winner is None or edit.kind not in edits.KINDS:
+            return
+        if isinstance(winner.body, Removed):
+            is_lost = edits.removal_overrides(winner, edit)
+        else:
+            is_lost = edits.overrules(rulehistory.with_history(self._cluster, winner), edit)
+        by_earlier_version = not edits.has_ancestry(edit) and not edits.is_live_rule(edit)
+        if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
+            self._note(edit)
+
+    def _sweep(self, tombstone: Item) -> None:
+        """Note this host's edits of a removed network's services and policy that the remover did not know."""
+        store = self._cluster.store
+        # A removed network takes its contents along, so only a merge can undo the removal of one of them.
+        contents = store.all if twins.heir(self._cluster, tombstone.id) else store.live
+        for item in itertools.chain(*map(contents, edits.CONTENTS)):
+            is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
+            if is_mine and edits.removal_overrides(tombstone, item):
+                self._note(item)
+
+    def _note(self, edit: Item) -> None:
+        if isinstance(edit.body, Service) and not edit.dead and labelspec.follows_label(edit.body):
+            return  # no command made this edit, and the label is applied again or reported as not applied
+        # A network has no edits after its removal, which another host can only delay (networks/removal.py).
+        if not isinstance(edit.body, Removed):
+            self._lost[edit.id] = edits.without_metadata(edit)
+            self._reported.pop(edit.id, None)
+            self._review_soon()
+
+    def _settle(self, edit: Item) -> None:
+        """Forget the losses that a new edit on this host makes obsolete."""
+        ids = [edit.id] if edit.id in self._lost else []
+        if isinstance(edit.body, Removed):
+            ids = [id_ for id_, lost in self._lost.items() if describe.network_of(lost) == edit.id]
+        if ids:
+            self._forget(ids)
+            self._show()
+            self._review_soon()
+
+    def _forget(self, ids: list[bytes]) -> None:
+        for id_ in ids:
+            del self._lost[id_]
+            self._reported.pop(id_, None)
+
+    # --- reporting ------------------------------------------------------------------------------------------
+    def _review_soon(self) -> None:
+        async def review_later() -> None:
+            try:
+                await self._save()
+                await trio.sleep(SETTLE_S)
+            finally:
+                self._due = False
+            await self.review()
+
+        if not self._due:
+            self._due = True
+            self._cluster.tasks.background(review_later)
+
+    async def review(self) -> None:
+        """Report the lost edits whose settings are not in effect. Raises Unavailable on a disk error."""
+        if not (self._lost or self._subjects or [*self._cluster.store.all(Kind.REPLACED)]):
+            return
+        self._forget([id_ for id_, lost in self._lost.items() if self._summary(lost) is None])
+        for id_, lost in self._lost.items():
+            if id_ not in self._reported:
+                self._reported[id_] = None
+                log.warning("change replaced", what=self._summary(lost))
+        self._show()
+        await self._save()
+
+    async def dismiss(self) -> int:
+        """Stop reporting the lost edits, and return their number. Raises Unavailable on a disk error."""
+        ids = [*self._reported]
+        self._forget(ids)
+        self._show()
+        await self._save()
+        return len(ids)
+
+    def _show(self) -> None:
+        """Raise an alarm for each of the first few lost edits, and clear the others."""
+        alarms, remedy = dict[str, Alarm](), shell.meshctl("status", "--dismiss")
+        for id_ in itertools.islice(self._reported, LISTED_MAX):
+            if summary := self._summary(self._lost[id_]):
+                alarms[text_id(id_)] = REPLACED(summary, HINT, remedy=remedy, subject=text_id(id_))
+        if (more := len(self._reported) - LISTED_MAX) > 0:
+            summary = f"further changes were replaced ({more}), which the daemon's log lists"
+            alarms[""] = REPLACED(summary, HINT, remedy=remedy)
+        for subject in self._subjects - alarms.keys():
+            self._cluster.alarms.clear(REPLACED, subject)
+        for alarm in alarms.values():
+            self._cluster.alarms.report(alarm)
+        self._subjects = {*alarms}
+
+    def _summary(self, lost: Item) -> str | None:
+        """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
+        cluster, network_id = self._cluster, describe.network_of(lost)
+        network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
+        heir = twins.heir(cluster, network_id) if network_id else None
+        if heir is not None:
+            winner = cluster.store.get(lost.kind, _id_on(heir, lost))
+        else:
+            winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
+        if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
+            return None
+        is_rule = heir is None and edits.is_live_rule(winner)
+        if is_rule and not edits.overrules(rulehistory.with_history(cluster, winner), lost):
+            return None  # the rule's history has arrived late, and shows that it builds on the removal
+        subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
+        mine, theirs = describe.contrast(wanted, describe.settings(winner))
+        if isinstance(winner.body, Removed) and winner.key != lost.key:
+            theirs = "network removed"
+        by, instead = cluster.host_name(lost.version.writer), cluster.host_name(winner.version.writer)
+        replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
+        return f"{subject}: the change on {by} ({mine}) {replaced}"
+
+    async def _save(self) -> None:
+        """Write the lost edits to the journal, so that a restart does not hide them."""
+        async with self._saving:
+            saved = {item.id: item for item in self._cluster.store.all(Kind.REPLACED)}
+            items = []
+            for id_, lost in self._lost.items():
+                body, before = Replaced(encode_item(lost)), saved.get(id_)
+                if before is None or before.body != body:
+                    items.append(Item(Kind.REPLACED, id_, edits.update(before, self._cluster.me, 0), body))
+            forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
+            if items or forget:
+                await self._cluster.writer.commit(items, forget)
+
+
+def _id_on(network: NetworkId, edit: Item) -> bytes:
+    """Return the id of the object that corresponds to an edit's object on another network."""
+    if isinstance(edit.body, Service):
+        return service_id(network, edit.body.name)
+    if isinstance(edit.body, records.Entry):
+        return records.id_of(msgspec.structs.replace(edit.body, network=network))
+    return network
+
+
+class DismissedShape(msgspec.Struct, frozen=True):
+    """The number of replaced changes that are no longer reported."""
+
+    dismissed: int
+
+
+async def _dismiss_replaced_changes(
+    notices: Notices, lost_addresses: LostAddresses, call: Call
+) -> DismissedShape:
+    """Stop reporting the changes that concurrent changes on other hosts have replaced."""
+    return DismissedShape(await notices.dismiss() + await lost_addresses.dismiss())
+
+
+ROUTE = Route("DELETE", "/v1/replaced", _dismiss_replaced_changes, "replaced-dismiss")

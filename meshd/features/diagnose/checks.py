@@ -1,0 +1,642 @@
+"""The causes for which packets can be lost on a leg (legs.py). No I/O.
+
+Every check runs on every leg, unless it names the parts of the way that it concerns. To add a cause, write a
+function with ``@check``, and record a case (CONTRIBUTING.md). Of a leg's equally certain faults, the one
+whose check comes first in this file wins.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import ip_address
+
+from msgspec.structs import replace
+
+from meshd import shell
+from meshd.features.diagnose import causes, firewalls, ownrules
+from meshd.features.diagnose.facts import Device, End, Path, Route, Seen, Underlay
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, LastSeen, Place, best
+from meshd.features.diagnose.legs import BRIDGE, FORWARD, RECEIVE, SEND, SOURCE_NAT, Leg, Part, Traffic
+from meshd.features.monitor.local import conntrack_limit
+
+CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
+TRACE_AGAIN = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
+CONNTRACK = "net.netfilter.nf_conntrack_count", "net.netfilter.nf_conntrack_max"
+RP_FILTER_DROPS = "TcpExtIPReversePathFilter"
+# nft shows an ipset as `match-set` or as `xt match "set"`, depending on how it was built.
+IPSET = r'match-set|xt match "?set'
+
+Found = Iterator[Fault | LastSeen]
+Check = Callable[[Leg], Found]
+_CHECKS: list[tuple[Check, tuple[Part, ...], bool]] = []
+
+
+def check(*parts: Part, if_stalled: bool = False) -> Callable[[Check], Check]:
+    """Register a check for some parts of the way (by default all), or only for legs that are ``stalled``."""
+
+    def register(function: Check) -> Check:
+        _CHECKS.append((function, parts, if_stalled))
+        return function
+
+    return register
+
+
+def follow(legs: Iterable[Leg]) -> Iterator[Finding]:
+    """Check the legs up to the first that loses the packets, and yield that leg's best finding last."""
+    for leg in legs:
+        found = [
+            each
+            for function, parts, if_stalled in _CHECKS
+            if (not parts or leg.part in parts) and (leg.stalled or not if_stalled)
+            for each in function(leg)
+        ]
+        if found:
+            yield best(found) or found[0]
+            return
+        if leg.passed is not None:
+            yield leg.passed
+
+
+def trace_there(path: Path, end: End) -> str:
+    """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
+    # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
+    to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
+    return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *path.options)}"
+
+
+def look_inside(path: Path, end: End, detail: str) -> Fault:
+    """Report that the fault is somewhere inside ``end``'s container, and tell the user how to look for it."""
+    remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
+    if end.id not in path.inside:
+        remedy += f"; this command inspects them, {trace_there(path, end)}"
+    return Fault(Cause.CONTAINER, detail, end.host_name, remedy)
+
+
+# --- settings that stop the packets before any firewall sees them -------------------------------------------
+
+
+@check()
+def _not_forwarding(leg: Leg) -> Found:
+    if not leg.ingress:
+        return
+    ipv6, off = (
+        ":" in leg.way.path.source.ip,
+        f"{leg.place} does not forward {leg.what}: IP forwarding is off",
+    )
+    if leg.survey.enable_forwarding:
+        setting = "net.ipv6.conf.all.forwarding" if ipv6 else "net.ipv4.ip_forward"
+        yield leg.place.fault_line(Cause.FORWARDING, f"{off} ({setting} is 0)", leg.survey.enable_forwarding)
+    elif not (device := leg.survey.device(leg.ingress)).forwarding and not ipv6:
+        setting = f"net/ipv4/conf/{device.name}/forwarding"
+        yield leg.place.fault(Cause.FORWARDING, f"{off} ({setting} is 0)", "sysctl", "-w", f"{setting}=1")
+
+
+@check(if_stalled=True)
+def _link_down(leg: Leg) -> Found:
+    role = "the loopback interface" if leg.place.inside else "its interface to the other hosts"
+    yield from causes.link_down(leg.place, leg.survey.devices.get(leg.link), role)
+    yield from causes.no_carrier(leg.place, leg.survey.devices.get(leg.link))
+
+
+@check(if_stalled=True)
+def _no_route(leg: Leg) -> Found:
+    device = leg.survey.device("interface")
+    yield from causes.no_route(leg.place, leg.route, leg.way.path.gateway, device.name)
+
+
+@check(Part.ROUTER_IN, if_stalled=True)
+def _route_past_bridge(leg: Leg) -> Found:
+    path, bridge = leg.way.path, leg.survey.devices.get("bridge")
+    yield from causes.past_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
+
+
+# --- firewalls ----------------------------------------------------------------------------------------------
+
+
+@check(Part.HOST_IN)
+def _nat_between_hosts(leg: Leg) -> Found:
+    """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
+    left, came, port = leg.remote.headers.get("leaves"), leg.seen.headers.get("arrives"), leg.traffic.label
+    if ownrules.is_own(leg.seen.dropping_rule) and left and came and left[0] != came[0]:
+        detail = (
+            f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
+            f"so {leg.place} drops it: NAT between the hosts changes the source address"
+        )
+        yield Fault(Cause.NAT, detail, "", f"exempt {port} between the hosts from NAT")
+
+
+@check(Part.HOST_OUT, Part.HOST_IN, Part.CONTROL)
+def _banned_host(leg: Leg) -> Found:
+    """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
+    seen, sends = leg.seen, leg.span is SEND
+    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_own(seen.dropping_rule):
+        return
+    address = header[1] if sends else header[0]
+    traffic = Traffic.of("to" if sends else "from", address)
+    hint = f"lift the ban on {address} (fail2ban, an ipset), or accept that address before the rule"
+    selects_address = re.search(f"{'daddr' if sends else 'saddr'}|{IPSET}", seen.dropped)
+    if selects_address and not re.search(r"[sd]ports? |!", seen.dropped):
+        yield from firewalls.dropped(leg.place, seen, leg.what, traffic, hint)
+    elif leg.lost and not seen.dropped:
+        bans = [rule for rule in leg.survey.legacy if rule.by_address]
+        yield from firewalls.legacy(leg, bans, traffic, hint)
+
+
+def _is_diverted(leg: Leg) -> bool:
+    if leg.way.path.proxied and leg.seen.change == "dnat" and not leg.place.inside:
+        return False
+    return (leg.stalled or leg.strict) and bool(leg.seen.changed) and leg.seen.change not in leg.harmless
+
+
+@check()
+def _dropping_rule(leg: Leg) -> Found:
+    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_own(leg.seen.dropping_rule):
+        return  # meshd only drops what the other rule has made of the packets
+    way, own = leg.way, leg.part is Part.CONTAINER_OUT
+    what = f"its own packets to {way.receiver.name}" if own else leg.what
+    # An overlapping route sends bridged packets to another interface, whose firewall rules may rightly drop
+    # them, as Docker's do since version 28. The remedy is then the route's.
+    misled = leg.part in (Part.BRIDGE, Part.TUNNEL_EXIT) and "routed" in leg.seen.stages
+    overlap = way.path.overlap_on(leg.place.host) if misled else None
+    for fault in firewalls.dropped(leg.place, leg.seen, what, leg.traffic):
+        if overlap is None:
+            yield fault
+        else:
+            detail = f"{fault.detail}; the likely cause is that {overlap.detail}"
+            yield replace(Fault.reported(overlap), detail=detail)
+
+
+@check()
+def _diverting_rule(leg: Leg) -> Found:
+    if _is_diverted(leg):
+        yield firewalls.changed(leg, leg.before_nat or leg.traffic)
+
+
+@check()
+def _unseen_nat(leg: Leg) -> Found:
+    """Report packets whose addresses changed, although no nftables rule was seen to change them."""
+    # Where the host forwards packets or sends answers, meshd's own NAT rules may have applied.
+    if leg.span not in (SEND, RECEIVE) or leg.part in (Part.ROUTER_IN, Part.TUNNEL_EXIT) or leg.seen.changed:
+        return
+    if not (leg.stalled or (leg.strict and leg.tunnel)):
+        return
+    for start, end in (("sent", "leaves"), ("arrives", "taken"), ("arrives", "routed")):
+        before, after = leg.seen.headers.get(start), leg.seen.headers.get(end)
+        if before and after and before[1:] != after[1:]:
+            change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
+            yield firewalls.unseen_nat(leg, change)
+
+
+@check(Part.CONTAINER_OUT, Part.HOST_OUT, Part.CONTROL, Part.RELAY)
+def _source_nat(leg: Leg) -> Found:
+    before, after = leg.seen.headers.get("sent"), leg.seen.headers.get("leaves")
+    failed = "taken" not in leg.remote.stages if leg.part is Part.HOST_OUT else leg.stalled
+    if not (failed and before and after and before[0] != after[0]):
+        return
+    if leg.seen.change in SOURCE_NAT:
+        yield firewalls.changed(leg, Traffic.of("to", before[1]))
+    elif not leg.seen.changed:
+        yield firewalls.unseen_nat(leg, f"their source becomes {after[0]}")
+
+
+# --- drop counters, which also count unrelated traffic ------------------------------------------------------
+
+
+@check()
+def _wrong_route_back(leg: Leg) -> Found:
+    """Report a route that makes the kernel reject the packets' source. A looser rp_filter would not help."""
+    route = leg.survey.routes.get(leg.back_via)
+    if not leg.lost or route is None or "routed" in leg.seen.stages:
+        return
+    if RP_FILTER_DROPS in leg.survey.counters:
+        yield from causes.bad_route(leg.place, route, leg.survey)
+    if route.kind == "local" and leg.place.inside:  # the receiver has the sender's address too
+        yield from causes.misrouted(leg.place, route, to_endpoint=bool(leg.way.sender.id))
+
+
+@check()
+def _reverse_path(leg: Leg) -> Found:
+    if leg.lost and RP_FILTER_DROPS in leg.survey.counters and (device := leg.seen.devices.get("arrives")):
+        what = f"{leg.traffic.label} packets from {leg.way.near}" if leg.part is Part.HOST_IN else leg.what
+        yield causes.reverse_path(leg.place, device, what)
+
+
+@check(Part.ROUTER_OUT)
+def _expired(leg: Leg) -> Found:
+    sender = leg.way.sender
+    inside, ipv6 = leg.way.path.container(sender), ":" in sender.ip
+    field, setting = "TTL", "net.ipv4.ip_default_ttl"
+    if ipv6:
+        field, setting = "hop limit", f"net/ipv6/conf/{inside.device('interface').name}/hop_limit"
+    if leg.lost and (inside.device("interface").hop_limit if ipv6 else inside.settings.get(setting)) == 1:
+        detail = f"{sender.name} sends packets with a {field} of 1, which expire at its gateway"
+        yield Place.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
+
+
+def _lost_in_ip_layer(leg: Leg) -> bool:
+    """Without br_netfilter, bridged packets meet neither iptables nor conntrack."""
+    return leg.lost and (leg.span is not BRIDGE or "arrives" in leg.seen.stages)
+
+
+@check()
+def _legacy_rule(leg: Leg) -> Found:
+    if _lost_in_ip_layer(leg):
+        yield from firewalls.legacy(leg, leg.survey.legacy, leg.traffic, f"accept {leg.traffic.label} there")
+
+
+@check()
+def _conntrack_full(leg: Leg) -> Found:
+    count, most = (leg.survey.settings.get(name, 0) for name in CONNTRACK)
+    if _lost_in_ip_layer(leg) and (setting := conntrack_limit(count, most)):
+        detail = f"{leg.place}'s conntrack table is full ({count} of {most} entries), "
+        detail += "so new connections are dropped"
+        yield Place(leg.place.host).fault(Cause.CONNTRACK, detail, "sysctl", "-w", setting)
+
+
+@check()
+def _ipsec_policy(leg: Leg) -> Found:
+    # A policy drops sent packets before the first hook, and received ones after the last.
+    prefix = {SEND: "XfrmOut", RECEIVE: "XfrmIn"}.get(leg.span, "Xfrm")
+    if _lost_in_ip_layer(leg) or (leg.stalled and leg.span in (SEND, RECEIVE)):
+        for name in (name for name in leg.survey.counters if name.startswith(prefix)):
+            detail = f"an IPsec (xfrm) policy of {leg.place} drops {leg.packets}: the counter {name} rises"
+            hint = "correct or delete the policy; `ip xfrm policy` lists them"
+            yield leg.place.fault(Cause.IPSEC, detail, hint=hint)
+
+
+@check(if_stalled=True)
+def _traffic_control(leg: Leg) -> Found:
+    return causes.traffic_control(leg.place, [leg.survey.device(leg.queue)], leg.packets)
+
+
+@check(if_stalled=True)
+def _dropped_arp(leg: Leg) -> Found:
+    if leg.route is None or leg.route.neighbour == "failed":
+        way, sender = leg.way, leg.way.sender
+        between_hosts = leg.part in (Part.HOST_OUT, Part.UNDERLAY, Part.CONTROL)
+        resolution = Traffic.resolution(way.path.address_of_host(sender) if between_hosts else sender.ip)
+        what = resolution.label + f" of {sender.name}" * (leg.part is Part.VETH)
+        yield from firewalls.dropped(leg.place, leg.arp, what, resolution)
+
+
+# --- containers ---------------------------------------------------------------------------------------------
+
+
+@check(Part.CONTAINER_OUT, if_stalled=True)
+def _container_route(leg: Leg) -> Found:
+    way, path, place = leg.way, leg.way.path, leg.place
+    route, device = leg.route, leg.survey.devices.get("interface")
+    yield from causes.arp_off(place, device if path.routed else None)
+    if route is None or route.kind not in ("unicast", "local"):
+        return
+    via_gateway = bool(route.gateway) and route.gateway == path.gateway
+    if device is not None and way.on_link:
+        yield from causes.overlapping_subnet(place, route, device, path.subnet, path.network)
+    # A container reaches its network's other subnets directly, by a route or after the gateway's redirect.
+    own_link = device is None or route.device == device.name
+    direct = way.crosses_subnets and own_link and route.gateway in ("", route.destination)
+    if path.translated:  # another interface, such as a VPN's, may rightly lead to a resolver
+        yield from causes.misrouted(place, None if via_gateway else route)
+    elif route.subnet or route.kind == "local":
+        yield from causes.misrouted(place, route, to_endpoint=bool(way.receiver.id))
+    elif device is not None and path.gateway and (route.neighbour == "failed" or path.routed):
+        yield from () if direct or (via_gateway and own_link) else [_wrong_gateway(leg, route, device)]
+    # On a LAN, a learned entry may differ from the endpoint's MAC, because an ipvlan uses its parent's MAC.
+    if own_link and (path.routed or route.neighbour == "permanent"):
+        name = "the gateway" if route.gateway and not direct else way.receiver.name
+        mac = way.receiver.mac if direct else way.next_hop_mac
+        yield from causes.wrong_neighbour(place, route, name, mac)
+
+
+def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeen:
+    """Report a route to the outside that does not use the network's gateway."""
+    place, path, default = leg.place, leg.way.path, route.prefix.endswith("/0")
+    found = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
+    if route.device != device.name and route.neighbour != "failed" and default:
+        return LastSeen(found.detail, place.host, "trace from the container's endpoint on that interface")
+    # The runtime may have added this route for another network, so override it for one address only.
+    foreign = route.device != device.name and not route.rule and not default
+    if found.command and not foreign:
+        return found
+    entry = route.destination if foreign else "default", "via", path.gateway, "dev", device.name
+    return place.fault(Cause.ROUTE, found.detail, "ip", "route", "replace", *entry)
+
+
+@check(Part.VETH)
+def _wrong_mac(leg: Leg) -> Found:
+    way = leg.way
+    if not leg.stalled and way.receiver.id and way.on_link and way.left.to_mac not in ("", way.next_hop_mac):
+        detail = (
+            f"{way.sender.name} sends its packets for {way.receiver.ip} to the MAC {way.left.to_mac}, "
+            f"not to {way.receiver.name}'s {way.next_hop_mac}: "
+            "it has a wrong neighbour (ARP) entry or a wrong route"
+        )
+        yield look_inside(way.path, way.sender, detail)
+
+
+@check(Part.VETH, if_stalled=True)
+def _nothing_sent(leg: Leg) -> Found:
+    """Explain why a container sends no packets, with the likeliest cause that its host can see."""
+    way, path, sender = leg.way, leg.way.path, leg.way.sender
+    route = path.container(sender).routes.get("out")
+    port, device = leg.survey.device(leg.queue), leg.survey.device(f"interface {sender.id}")
+    if (route is not None and route.neighbour == "failed") or leg.arp.unresolved:
+        yield from _unresolved(leg, [route.gateway or route.destination] if route else [*leg.arp.unresolved])
+    elif port.xdp or device.xdp or port.filters:
+        yield LastSeen(f"{way.what} or their answers disappear at {port.name}", leg.place.host)
+    elif way.direction == "out":
+        yield LastSeen(f"{way.what} do not leave {sender.name}", leg.place.host)
+    else:
+        detail = f"packets from {way.receiver.name} reach {sender.name}, but {sender.name} sends no answer"
+        yield look_inside(path, sender, f"{detail}: {_why_silent(path, device)}")
+
+
+def _unresolved(leg: Leg, asked: list[str]) -> Found:
+    """Explain why a container gets no answer when it asks for the MACs of the addresses ``asked``."""
+    way, path, sender, receiver = leg.way, leg.way.path, leg.way.sender, leg.way.receiver
+    hop, devices = receiver.ip if way.on_link else path.gateway, leg.survey.devices
+    resolution = Traffic.resolution(hop)
+    if hop not in asked:
+        detail = (
+            f"{sender.name} sends nothing to {receiver.ip}, and asks in vain for the MAC of {asked[0]}: "
+            "either it has a wrong route via that address, "
+            "or that is other traffic and its firewall drops these packets"
+        )
+        yield look_inside(path, sender, detail)
+    elif hop == path.gateway:
+        yield from causes.ignores_arp(leg.place, devices.get("bridge"), leg.survey)
+        yield from causes.traffic_control(leg.place, [devices.get("bridge")], "the gateway's packets")
+    elif sender.host == receiver.host:
+        place, inside = Place.of(receiver), path.container(receiver)
+        yield from causes.ignores_arp(place, devices.get(f"interface {receiver.id}"), inside)
+        yield from firewalls.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
+        yield from causes.traffic_control(leg.place, [devices.get(f"port {receiver.id}")], way.what)
+        yield from causes.traffic_control(place, [inside.devices.get("interface")], way.what)
+        yield from causes.no_route(place, inside.routes.get("out"))
+    remedy = look_inside(path, sender, "").remedy if sender.id not in path.inside else ""
+    yield LastSeen(f"{sender.name} gets no answer to {resolution.label} for {hop}", leg.place.host, remedy)
+
+
+def _why_silent(path: Path, device: Device) -> str:
+    """Guess why the target, whose interface is ``device``, does not answer the probes that reach it."""
+    name, reply = path.target.name, path.reply
+    if device.root_qdisc not in ("", "noqueue") and path.target.id not in path.inside:
+        return f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
+    if reply is not None and reply.full is False:
+        return f"it answers small pings, so a firewall or tc filter in {name} may drop large packets"
+    if reply is not None and reply.answer == "refused":
+        return f"the connection is refused, so probably a rule in {name} rejects port {path.port}"
+    if reply is not None and reply.other and path.port:
+        return (
+            f"it answers pings, so probably a firewall in {name} drops TCP port {path.port}, "
+            "a NAT rule there diverts it, or the service's backlog is full"
+        )
+    if reply is not None and reply.other:
+        return (
+            "it answers TCP, so probably it ignores pings (icmp_echo_ignore_all), "
+            f"or a firewall in {name} drops ICMP"
+        )
+    if path.of(path.target).answer in ("answered", "refused"):
+        return (
+            "it answers its own host, "
+            f"so probably a firewall rule or a route in {name} singles out {path.source.ip}"
+        )
+    return (
+        f"a firewall, tc filter or IPsec policy in {name} may drop them or their answers, "
+        f"or {name} may have no route back"
+    )
+
+
+@check(Part.CONTAINER_IN, Part.BEYOND, if_stalled=True)
+def _ignored(leg: Leg) -> Found:
+    """Report why the namespace that has the target's address does not answer."""
+    path, place = leg.way.path, leg.place
+    local = leg.part is Part.CONTAINER_IN or (leg.route is not None and leg.route.kind == "local")
+    if not local or leg.way.direction == "back":
+        return
+    name = "net.ipv6.icmp.echo_ignore_all" if ":" in path.target.ip else "net.ipv4.icmp_echo_ignore_all"
+    if not path.port and leg.survey.settings.get(name):
+        yield place.fault(Cause.SETTING, f"{place} ignores pings: {name} is 1", "sysctl", "-w", f"{name}=0")
+    if path.port and place.inside and "TcpExtListenOverflows" in leg.survey.counters:
+        detail = f"the service on port {path.port} of {place} accepts no connections: its backlog is full"
+        yield place.fault(Cause.PORT, detail, hint="restart the service")
+
+
+@check(Part.LAN)
+def _lost_on_lan(leg: Leg) -> Found:
+    """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
+    way, path, sender = leg.way, leg.way.path, leg.way.sender
+    inside = path.inside.get(sender.id)
+    if inside is None or way.receiver.id in path.inside or inside.seen.get("in", Seen()).stages:
+        return
+    remedy = (
+        "check that the switch or hypervisor accepts further MACs on both hosts' ports, and the VLAN; "
+        f"to inspect {way.receiver.name}, {trace_there(path, way.receiver)}"
+    )
+    unresolved = (route := inside.routes.get("out")) is not None and route.neighbour == "failed"
+    detail = f"{way.what} leave {sender.name} for the LAN, and no answer comes back"
+    if unresolved:
+        detail = f"{sender.name} gets no answer to {Traffic.resolution(sender.ip).label} on the LAN"
+    if unresolved or "leaves" in inside.seen.get("out", Seen()).stages:
+        yield LastSeen(detail, way.near.host, remedy)
+
+
+# --- between hosts ------------------------------------------------------------------------------------------
+
+
+@check(Part.HOST_OUT, Part.CONTROL, if_stalled=True)
+def _route_to_host(leg: Leg) -> Found:
+    """Report a route or neighbour entry that keeps a host's packets from the other host."""
+    way, path, place, route, nic = (
+        leg.way,
+        leg.way.path,
+        leg.place,
+        leg.route,
+        leg.survey.devices.get(leg.link),
+    )
+    control = leg.survey.routes.get("control")
+    if route is None or control is None or (leg.part is Part.HOST_OUT and "leaves" not in leg.seen.stages):
+        return
+    # The route is not at fault if the daemons' own TCP connection works over it.
+    connected = path.answered(way.receiver) and not path.relayed
+    if connected and (route.device, route.gateway) == (control.device, control.gateway):
+        return
+    # Blame the route only if there is further evidence against it. A route via a gateway on the usual
+    # interface may be intentional, and the other host may simply be switched off.
+    elsewhere = route.kind == "local" or (nic is not None and route.device != nic.name)
+    if route.neighbour == "failed" or elsewhere or path.answered(way.receiver):
+        yield from causes.misrouted(place, route)
+    if connected:
+        why = f"while other packets take {control.device}, and they do not arrive"
+        yield from [causes.wrong_route(place, route, why)] if route.prefix else ()
+    if not route.gateway:
+        yield from causes.arp_off(place, nic if nic and nic.name == route.device else None)
+        yield from _wrong_machine(leg, route)
+
+
+def _wrong_machine(leg: Leg, route: Route) -> Found:
+    """Report that the neighbour entry for the other host's address has another machine's MAC."""
+    way, near, far, used = leg.way, leg.place, leg.way.far, route.neighbour_mac
+    surveyed = way.far_survey.devices.get("underlay")
+    mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, Underlay()).mac
+    # Beyond NAT, the address and the MAC are the router's.
+    if not mac or used in ("", mac) or way.path.of(way.sender).translated:
+        return
+    detail = f"{near} sends packets for {route.destination} to the MAC {used}, but {far} has {mac}: "
+    remedy = f"give the machine with the MAC {used} another address"
+    gossip = way.path.seen(way.sender, "gossip_back" if way.direction == "out" else "gossip_out")
+    if route.neighbour == "permanent":
+        detail += "a permanent neighbour (ARP) entry is wrong, or leads to another machine with that address"
+        yield causes.stale_neighbour(near, route, detail)
+    elif surveyed or "taken" in gossip.stages:
+        detail += "probably another machine uses the same address; a stale entry or proxy ARP looks alike"
+        yield Fault(Cause.NEIGHBOUR, detail, near.host, remedy)
+    else:  # the MACs can also differ because of a bond, a bridge or proxy ARP
+        detail += f"another machine may use the same address, or else no daemon answers on {far}"
+        remedy = f"check with `ip link` on {far}; if it lacks that MAC, {remedy}"
+        yield Fault(Cause.NEIGHBOUR, detail, near.host, remedy)
+
+
+@check(Part.UNDERLAY)
+def _lost_between_hosts(leg: Leg) -> Found:
+    way, path, port, near, far = leg.way, leg.way.path, leg.traffic.label, leg.way.near, leg.place
+    vxlan = leg.traffic == Traffic.udp(path.vxlan_port)
+    if vxlan and path.wireguard_port:
+        detail = f"{leg.what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
+        remedy = "on both hosts, check the tunnel's peers and handshakes: wg show"
+        if path.relay:
+            detail += f", by way of the relay {path.relay}"
+            remedy = f"on {path.relay}: meshctl status; if that finds nothing, {remedy}"
+        yield LastSeen(detail, near.host, remedy)
+        return
+    if (route := way.near_survey.routes.get("tunnel")) is not None and route.neighbour == "failed":
+        yield from causes.ignores_arp(far, leg.survey.devices.get("underlay"), leg.survey)
+    detail = f"{port} from {near} to {far} is lost on the way"
+    if path.lossy:
+        yield LastSeen(detail, near.host)
+        return
+    any_source = " (VXLAN uses any source port, so match only the destination port)" * vxlan
+    remedy = (
+        f"open {port} in the firewalls between the two hosts, in both directions{any_source}; "
+        "a firewall is probably the cause, but NAT or a router's wrong route looks the same"
+    )
+    if 0 < (sent := leg.remote.counts.get("leaves", 0)) < CLOSED_MIN:
+        detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
+    if suspects := _nic_suspects(leg):
+        detail += f", or dropped or diverted by {' or '.join(suspects)}"
+        remedy = f"check {' and '.join(suspects)}; otherwise {remedy}"
+    if path.relayed:
+        detail += ", and the daemons reach each other only through a third host"
+        remedy = f"repair the network between {near} and {far}"
+    yield Fault(Cause.TUNNEL, detail, "", remedy, certainty=Certainty.SILENCE, label=port)
+
+
+def _nic_suspects(leg: Leg) -> list[str]:
+    ends = leg.way.sender, leg.way.receiver
+    return causes.suspects((end.host_name, leg.way.path.survey(end).device("underlay")) for end in ends)
+
+
+@check(Part.HOST_IN)
+def _not_watched(leg: Leg) -> Found:
+    way, path, far = leg.way, leg.way.path, leg.way.receiver
+    if leg.tunnel and path.watched(way.sender) and path.answered(far) and not path.watched(far):
+        yield LastSeen(f"{way.far} delivered no packet trace", way.near.host, TRACE_AGAIN)
+
+
+@check(Part.TUNNEL_EXIT)
+def _lost_in_tunnel(leg: Leg) -> Found:
+    way, path, near, far = leg.way, leg.way.path, leg.way.near, leg.place
+    left, came = (path.seen(end, f"{way.direction}_container") for end in (way.sender, way.receiver))
+    small_arrive = "arrives" in path.seen(way.receiver, way.direction).stages
+    if "leaves" in left.stages and not came.stages and small_arrive and not _nic_suspects(leg):
+        large = path.reply is not None and path.reply.full is False
+        detail = (
+            f"{leg.what} leave {near} in the tunnel and do not arrive at {far}, "
+            "although small UDP probes do: something between the hosts drops tunnel packets "
+            f"by their {'size' if large else 'content'}"
+        )
+        remedy = "check the MTU and the firewalls between the two hosts"
+        yield Fault(Cause.TUNNEL, detail, "", remedy, certainty=Certainty.SILENCE)
+    yield LastSeen(f"{leg.what} enter the tunnel on {near} and do not come out of it on {far}", far.host)
+
+
+# --- outside the cluster ------------------------------------------------------------------------------------
+
+
+@check(Part.ROUTER_OUT)
+def _parent_interface(leg: Leg) -> Found:
+    path = leg.way.path
+    if not path.routed and path.target.ip == path.address_of_host(path.source) and path.reply is not None:
+        detail = "the kernel passes no packets between a macvlan or ipvlan and its parent interface"
+        remedy = "create the network with --host-access, and use the host's address on it"
+        yield LastSeen(f"{detail} on {leg.place}", leg.place.host, remedy)
+
+
+@check(Part.BEYOND, Part.TO_CLIENT)
+def _route_outside(leg: Leg) -> Found:
+    if leg.route is not None:
+        yield from causes.bad_route(leg.place, leg.route, leg.survey)
+
+
+@check(Part.BEYOND)
+def _unanswered_outside(leg: Leg) -> Found:
+    """Explain why no answer comes back to the host, although the probes passed its firewall."""
+    path, place, route, target = leg.way.path, leg.place, leg.route, leg.way.receiver.ip
+    if route is None or route.kind == "local":
+        return
+    if route.neighbour == "failed":
+        detail = f"{target} does not answer {Traffic.resolution(target).label} on {place}'s {route.device}"
+        detail += ": no machine has the address, that machine is off, or the LAN does not pass the request"
+        remedy = "check the address, and start or connect that machine"
+        yield Fault(Cause.NEIGHBOUR, detail, place.host, remedy)
+    if path.reply is not None and path.reply.answer == "refused":
+        return
+    yield from firewalls.stale_source_nat(leg)
+    way = causes.way(route)
+    if route.neighbour == "permanent":
+        way += f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
+    way += f" from the address {leg.seen.headers['leaves'][0]}" if "leaves" in leg.seen.headers else ""
+    way += f" ({leg.seen.changed})" if leg.seen.changed else ""
+    remedy = f"look beyond {place}, starting there with: {shell.command('ping', '-c', 3, target)}"
+    if not path.onward:
+        yield LastSeen(f"{leg.what} leave {place} {way}, and no answer comes back", place.host, remedy)
+
+
+@check(Part.ROUTER_IN, if_stalled=True)
+def _container_unresolved(leg: Leg) -> Found:
+    receiver = leg.way.receiver
+    if leg.route is not None:
+        yield from causes.wrong_neighbour(leg.place, leg.route, receiver.name, receiver.mac)
+    if "leaves" in leg.seen.stages:
+        device = leg.survey.device(f"interface {receiver.id}")
+        yield from causes.ignores_arp(Place.of(receiver), device, leg.way.path.container(receiver))
+
+
+@check(Part.RELAY, if_stalled=True)
+def _silent_resolver(leg: Leg) -> Found:
+    if "leaves" not in leg.seen.headers:
+        return
+    host, server = leg.place, leg.seen.headers["leaves"][1]
+    detail = f"{host} relays the queries to the resolver {server}, and no answer comes back: "
+    detail += "that resolver is down, or gets no answer from its own upstream servers"
+    if not ip_address(server).is_loopback:
+        yield from causes.misrouted(host, leg.route if leg.route and leg.route.kind != "local" else None)
+        detail += f", or the network beyond {host} blocks UDP 53"
+    # Editing the host's resolv.conf would not help, because a running container keeps its resolvers.
+    remedy = f"repair {server}, or list others as [dns] upstream on {host} and restart meshd"
+    yield Fault(Cause.RESOLVER, detail, host.host, remedy, certainty=Certainty.SILENCE)
+
+
+@check()
+def _last_seen(leg: Leg) -> Found:
+    host, packets, no_rule = leg.place, leg.packets, "where no nftables rule drops it"
+    not_forwarded = f"{host} receives {packets} and does not forward them"
+    detail = {
+        Part.BRIDGE: f"{packets} enter the bridge on {host} and do not leave it",
+        Part.HOST_OUT: f"{packets} disappears in the output path of {host}, {no_rule}",
+        Part.HOST_IN: f"{packets} arrives at {host} and disappears in its input path, {no_rule}",
+        Part.ROUTER_OUT: not_forwarded,
+        Part.ROUTER_IN: not_forwarded,
+    }.get(leg.part)
+    # meshd's rules for services and DNS drop some packets on purpose, so later legs may still have the cause.
+    if leg.lost and detail and not leg.way.path.translated:
+        yield LastSeen(detail, host.host)

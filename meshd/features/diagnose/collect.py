@@ -1,0 +1,101 @@
+"""Describes a path from the cluster's records, and collects the evidence about it from its hosts."""
+
+from collections.abc import Iterable
+from ipaddress import ip_address, ip_network
+
+from msgspec.structs import replace
+
+from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs
+from meshd.features.diagnose import evidence, relay
+from meshd.features.diagnose.facts import End, Path, Underlay
+from meshd.features.diagnose.targets import Trace, is_ours, same_container
+from meshd.features.networks import networks
+from meshd.model import NetworkId, text_ip
+from meshd.system.agent.clock import Entropy
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+
+WATCH_ID_BYTES = 4
+
+
+def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> Path:
+    """Describe a path, without evidence yet. Raises NotFound if the network was removed meanwhile."""
+    mine, theirs = (cluster.hosts.get(bytes.fromhex(end.host)) for end in (source, target))
+    member = cluster.members.get(bytes.fromhex(target.host))
+    path = Path(
+        source, target, "", 0, 0, vxlan_port=cluster.settings.vxlan.port,
+        gossip_port=cluster.settings.gossip.port if member is None else member.address.port,
+        remote=source.host != cluster.me.hex(), looped=same_container(cluster, source.id, target.id),
+        underlays={
+            end.host: Underlay(text_ip(facts.vtep), facts.hardware.hex(":"), facts.vxlan_port)
+            for end, facts in ((source, mine), (target, theirs)) if facts is not None
+        },
+    )  # fmt: skip
+    if network_id is None:
+        return path
+    item = networks.by_id(cluster, network_id)
+    network, mtu = networks.facts(item), networks.mtu(cluster, item)
+    encrypted, overlay = is_encrypted(network), network.driver == "overlay" and mine is not None
+    needed = overlay_needs(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
+    subnets = (net for net in network.subnets if source.ip and ip_address(source.ip) in ip_network(net.cidr))
+    subnet = next(subnets, None)
+    return replace(
+        path,
+        subnet=subnet.cidr if subnet is not None else "",
+        subnets=tuple(each.cidr for each in network.subnets),
+        gateway=subnet.gateway if subnet is not None and not network.internal else "",
+        routed=is_ours(network),
+        network=cluster.networks.display_name(item.id) or network.name,
+        mtu=mtu,
+        overhead=needed - mtu,
+        wireguard_port=theirs.tunnel_port if encrypted and theirs is not None else 0,
+    )
+
+
+def probed(trace: Trace) -> Path:
+    """Describe the path that the source's probes take, with the evidence that the request has."""
+    path, request = describe(trace.cluster, trace.source, trace.target, trace.network), trace.request
+    udp = request.udp and bool(trace.port)
+    return replace(path, port=trace.port, udp=udp, reply=request.reply, inside=request.inside)
+
+
+def translated(path: Path, ips: Iterable[str], port: int) -> Path:
+    """Return a path whose target is DNATed to a port at those ``ips`` that are in the source's family."""
+    alike = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
+    return replace(path, translated=tuple(alike[: evidence.TRANSLATED_MAX]))
+
+
+def question(
+    tables: Tables, entropy: Entropy, path: Path, network: NetworkId | None, *, watch: bool
+) -> evidence.Question:
+    """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
+    return evidence.Question(
+        (path.source, path.target),
+        (network or b"").hex(),
+        entropy(WATCH_ID_BYTES).hex() if watch else "",
+        path.port,
+        internal=network is not None and networks.facts(networks.by_id(tables, network)).internal,
+        udp=path.udp,
+        translated=path.translated,
+        upstream=path.upstream,
+    )
+
+
+async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None) -> Path:
+    """Return the path with the evidence from its hosts. They trace packets unless the path is known to work.
+
+    Each query completes on both hosts before the next is sent, so that neither host misses a probe.
+    """
+    asked = question(cluster, cluster.entropy, path, network, watch=path.reply is None or not path.reply.well)
+    hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
+    if asked.watch:
+        await hosts.ask(evidence.BEGIN, asked, required=True)
+    found = await hosts.ask(evidence.LOOK, asked, required=True)
+    if asked.watch:
+        for host, seen in (await hosts.ask(evidence.END, asked)).items():
+            found[host] = replace(found[host], seen=seen)
+    questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
+    for host, survey in (await hosts.ask(evidence.EXAMINE, questions)).items():
+        found[host] = replace(found[host], survey=survey)
+    facts, relayed = {**found, **hosts.silent}, frozenset(hosts.through)
+    return replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)

@@ -1,0 +1,100 @@
+"""doctor's check for other programs' rules that use meshd's mark bits or routing tables."""
+
+import contextlib
+import socket
+from collections.abc import Iterator
+
+from meshd import shell
+from meshd.core.plan import inventory, marks
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.errors import KernelError
+from meshd.model import text_ip
+from meshd.system.agent.hooks import WARN, Finding
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import markrules
+from meshd.system.kernel.firewall.markrules import WHOLE, Assignment, Comparison, Use
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.rows import hostroutes, routing, rules
+
+MARKS, TABLES = "packet marks", "routing tables"
+NAMED_MAX = 5  # Calico alone has hundreds of such rules
+
+# In nftables mode, Tailscale had the bytes of its mask swapped until May 2026. It clears the masked
+# bits when it sets this value, so meshd's bit never changes the outcome.
+_TAILSCALE_SWAPPED = Comparison(0xFF00, 0x0400, 0x0400)
+_SWARM_ENCRYPTION = Assignment(0xD0C4E3)  # only on its own VXLAN packets, which never enter meshd's bridges
+
+_RESERVED = marks.ALL | marks.POD_VERDICT
+
+
+def findings() -> list[Finding]:
+    """Read the host's firewall and routing rules, and return a warning for each collision. It blocks."""
+    try:
+        found = list(dict.fromkeys([*_routing_rules(), *_firewall_rules()]))
+    except KernelError as error:
+        return [Finding(MARKS, WARN, f"other programs' rules were not checked: {error}")]
+    if len(found) > NAMED_MAX + 1:
+        detail = f"{len(found) - NAMED_MAX} more rules use meshd's mark bits or routing tables"
+        found[NAMED_MAX:] = [Finding(MARKS, WARN, detail)]
+    return found
+
+
+def _shared_bits(use: Use) -> int:
+    """Return meshd's bits that a rule sets, or that can decide its comparison.
+
+    A comparison of the whole mark counts only if meshd's bits alone can produce such a value.
+    """
+    if use in (_TAILSCALE_SWAPPED, _SWARM_ENCRYPTION):
+        return 0
+    if isinstance(use, Assignment):
+        return use.bits & _RESERVED
+    mask, low, high = use
+    if mask != WHOLE or low == 0:
+        return mask & marks.ALL
+    bits, subset = 0, marks.ALL
+    while subset:
+        if low <= subset <= high:
+            bits |= subset
+        subset = (subset - 1) & marks.ALL
+    return bits
+
+
+def _firewall_rules() -> Iterator[Finding]:
+    for family, table, chain, number, use, only_bridges in markrules.read():
+        if only_bridges and isinstance(use, Comparison) and use.mask == marks.RETURN:  # as `status` advises
+            continue
+        if family.endswith("-legacy"):
+            rule = f"rule {number} of chain {chain} in table {table} of {family}"
+            yield from _mark_warning(rule, use, shell.command(family, "-t", table, "-S", chain, number))
+        else:
+            rule = f"the rule with handle {number} of chain {chain} in table {family} {table}"
+            yield from _mark_warning(
+                rule, use, shell.command("nft", "-a", "list", "chain", family, table, chain)
+            )
+
+
+def _routing_rules() -> Iterator[Finding]:
+    with failures.as_kernel_error("reading the routing rules"), contextlib.closing(netlink.Netlink()) as link:
+        found = list(rules.read(link))
+    keys = (rules.FRA_PRIORITY, rules.FRA_TABLE, rules.FRA_PROTOCOL, routing.FRA_FWMARK, routing.FRA_FWMASK)
+    for (family, *_), attributes in found:
+        priority, table, protocol, mark, mask = (frames.number(attributes.get(key)) for key in keys)
+        source = text_ip(attributes.get(rules.FRA_SRC, bytes(4)))
+        version = 6 if family == socket.AF_INET6 else 4
+        rule = f"the IPv{version} routing rule with priority {priority}"
+        show = shell.command("ip", f"-{version}", "rule", "show", "priority", priority)
+        if not inventory.is_claimed(inventory.Space.ROUTING_TABLE, table):
+            yield from _mark_warning(rule, Comparison(mask, mark, mark), show)
+        elif protocol != hostroutes.RTPROT_KERNEL and source not in NAME_SERVERS:  # meshd's rules have either
+            detail = f"{rule} uses table {table}, whose routes meshd may use or delete"
+            yield Finding(TABLES, WARN, f"{detail}; give that rule and its routes another table", show)
+
+
+def _mark_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
+    if bits := _shared_bits(use):
+        verb, victim = ("sets", "meshd") if isinstance(use, Assignment) else ("tests", "the rule")
+        detail = (
+            f"{rule} {verb} the mark bits {bits:#x}, which meshd also uses, so {victim} may misjudge "
+            f"containers' packets; change the rule or its program to use only bits outside {_RESERVED:#x}"
+        )
+        yield Finding(MARKS, WARN, detail, show)

@@ -1,0 +1,41 @@
+"""The parts of the daemon that a diagnosis reads. The diagnosis itself is loaded on demand."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from types import NoneType
+from typing import TYPE_CHECKING, NamedTuple
+
+from meshd.core.plan.served import Served
+from meshd.core.state.rulings import Judge, Ruling
+from meshd.features.dns.server import Resolver
+from meshd.features.hosts.mtuwatch import MtuWatch
+from meshd.features.monitor.local import LocalChecks
+from meshd.features.monitor.prober import Prober
+from meshd.features.services.table import ServiceTable
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+
+if TYPE_CHECKING:
+    from meshd.features.policy.kubeservices import Call
+
+# The answer is Unix time in milliseconds. Loading its handler on demand would distort the measurement.
+CLOCK = Query("clock", NoneType, int)
+
+
+class Doctor(NamedTuple):
+    """The parts of the daemon that the checks read."""
+
+    cluster: Cluster
+    mtu_watch: MtuWatch
+    local_checks: LocalChecks
+
+
+class Context(NamedTuple):
+    """The parts of the daemon that a trace or ping reads."""
+
+    cluster: Cluster
+    services: ServiceTable
+    served: Served
+    resolver: Resolver
+    prober: Prober
+    judges: Sequence[Judge]  # one for each feature that enforces a network policy
+    judge_call: Callable[["Call", str], Awaitable[Ruling]]  # by all policies, for a Kubernetes Service

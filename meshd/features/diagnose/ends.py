@@ -1,0 +1,102 @@
+"""Tells meshctl what the ends of a trace are, so that it can send the probes and inspect the containers."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from meshd.core.plan import names
+from meshd.core.state import pods
+from meshd.core.state.compose import origin
+from meshd.features.diagnose import backends, kubeservices, policy, published, services, targets
+from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.requests import Ends, Replica, TraceRequest
+from meshd.features.diagnose.targets import Trace, end_of, is_ours, packed, same_container
+from meshd.features.dns.zone import DOMAIN
+from meshd.features.networks import networks
+from meshd.features.policy.kubeservices import Call
+from meshd.features.policy.selectors import TCP
+from meshd.model import EndpointId, text_ip
+
+
+async def ends(context: Context, source: str, target: str, port: int | None = None) -> Ends:
+    """Resolve the two ends of a trace. With ``port``, also find its servers. Raises NotFound, Conflict."""
+    trace = await targets.resolve(context, TraceRequest(source, target, port or 0), any_replica=True)
+    found = await _describe(trace)
+    if isinstance(call := await kubeservices.locate(trace), Call):
+        return _with_backends(trace, call, found)
+    if port is None or trace.target.id:
+        return found
+    entry, cluster = await published.locate(trace, ask=False), context.cluster
+    ids = entry.publisher.endpoints if entry and entry.publisher else []
+    ids = ids or [each.id for each in sorted(trace.backends, key=lambda each: not each.active)]
+    local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
+    active = [each.id for each in services.active(trace) if port in trace.tcp_ports]
+    behind = [end_of(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
+    return replace(found, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0)))
+
+
+def _with_backends(trace: Trace, call: Call, found: Ends) -> Ends:
+    """Add a Kubernetes Service's first TCP port and, if a port is traced, its backends."""
+    ports = (each.called.first for each in call.ways if each.called.protocol == TCP)
+    pods_behind = kubeservices.pods(trace, call) if trace.port else {}
+    local = [end for end in pods_behind if end.host == trace.cluster.me.hex()][: backends.EXAMINED_MAX]
+    replicas = [Replica(end, way.ports.first) for end, way in pods_behind.items() if way.direct]
+    return replace(found, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
+
+
+async def _describe(trace: Trace) -> Ends:
+    cluster, source, target, text = trace.cluster, trace.source, trace.target, trace.request.target
+    if trace.network is None:
+        return Ends(source, target, False, 0, watch_s=published.WATCH_S)
+    local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
+    if trace.service is not None:
+        port, name = next(iter(trace.tcp_ports), 0), "" if packed(text) else _dns_name(trace, target.name)
+        ips = [ip for each in trace.context.services.values() if each.name == target.name for ip in each.ips]
+        local, addresses = local if port else [], sorted(map(text_ip, ips)) if name else []
+        return Ends(source, target, bool(local), 0, port, local, dns_name=name, addresses=addresses)
+    if same_container(cluster, source.id, target.id):
+        # One survey covers both ends. The network's MTU does not apply to the loopback interface.
+        return Ends(source, target, bool(local), 0, local=local[:1])
+    item = networks.by_id(cluster, trace.network)
+    arrives = local == [target.id] and trace.barred is None and is_ours(networks.facts(item))
+    bridge = names.bridge(item.id) if arrives else ""
+    found = Ends(source, target, source.id in local, networks.mtu(cluster, item), local=local, bridge=bridge)
+    found = _with_names(trace, found) if target.id and not packed(text) else found
+    # Without an MTU, meshctl skips the test with large pings, which the policy would deny.
+    return replace(found, mtu=0) if any(each.remedy for each in await policy.rulings(trace, 0)) else found
+
+
+def _with_names(trace: Trace, found: Ends) -> Ends:
+    """Add what a target endpoint's name stands for: its DNS name, its addresses and its replicas."""
+    cluster, target, text = trace.cluster, trace.target, trace.request.target
+    ipv6 = [end_of(cluster, bytes.fromhex(end.id), 16).ip for end in (trace.source, target)]
+    if all(":" in each for each in ipv6) and ipv6[1] != target.ip:
+        found = replace(found, ipv6=ipv6[1])
+    endpoint = cluster.endpoints[bytes.fromhex(target.id)]
+    # A name such as "db" can also be the start of the endpoint's id.
+    if target.id.startswith(text.lower()) and text not in (endpoint.name, *endpoint.aliases):
+        return found
+    name, named = _dns_name(trace, text), {id_: cluster.endpoints[id_] for id_ in trace.namesakes}
+    beside = [id_ for id_, each in named.items() if each.network == endpoint.network and not trace.barred]
+    addresses = sorted(text_ip(ip) for each in named.values() for ip in each.ips) if name else []
+    return replace(found, dns_name=name, replicas=_replicas(trace, beside), addresses=addresses)
+
+
+def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Replica]:
+    """Describe a target's endpoints, in the traced address family. Returns nothing for a single one."""
+    cluster = trace.cluster
+    found = [
+        Replica(end_of(cluster, id_, trace.family), port, origin(cluster.endpoints[id_].labels).project)
+        for id_ in ids
+        if id_ in cluster.endpoints
+    ]
+    found.sort(key=lambda each: (each.end.host_name, each.end.name, each.end.ip))
+    return found if len(found) > 1 else []
+
+
+def _dns_name(trace: Trace, name: str) -> str:
+    """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
+    network = trace.cluster.networks.get(trace.network or b"")
+    if network is None or not is_ours(network) or pods.namespace_of(trace.source.name):
+        return ""
+    return f"{name}.{network.name}.{DOMAIN}".lower()

@@ -1,0 +1,60 @@
+"""Diagnosis: doctor, trace and ping with their queries to other hosts."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from meshd.features.base import Feature
+from meshd.features.diagnose.context import CLOCK, Context, Doctor
+from meshd.features.hosts import modulewatch
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.query import Handler
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+PATH_QUERIES = ("path-begin", "path-look", "path-end", "path-examine", "path-relay", "relay-obstacles")
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.diagnose.routes import ROUTES
+
+    return ROUTES
+
+
+class DiagnoseFeature(Feature):
+    """Examines this host and the paths to other hosts."""
+
+    routes = (Deferred(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),)
+
+    def __init__(self, examiner: Doctor, context: Context) -> None:
+        self.cluster, self.examiner, self.context = context.cluster, examiner, context
+        self.tables: Tables = self.cluster
+        self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' queries, and check the host's kernel modules."""
+        yield Hooks(
+            jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
+            queries=[
+                CLOCK.answered_by(self._clock),
+                Deferred(("doctor",), self._doctor_handlers),
+                Deferred(PATH_QUERIES, self._path_handlers),
+            ],
+        )
+
+    async def _clock(self, _: None) -> int:
+        return self.cluster.clock.wall_ms()
+
+    @on_demand
+    async def _doctor_handlers(self) -> list[Handler]:
+        from meshd.features.diagnose import doctor
+
+        return [doctor.EXAMINE.answered_by(lambda _: doctor.examine(self.examiner))]
+
+    @on_demand
+    async def _path_handlers(self) -> list[Handler]:
+        from meshd.features.diagnose import evidence, relay, sites
+
+        relaying = relay.RELAY.answered_by(partial(relay.answer, self.cluster))
+        return [*evidence.handlers(self.cluster), relaying, sites.handler(self.cluster)]

@@ -1,0 +1,110 @@
+"""Describes a firewall rule that stops the probes, with a command that lets them pass. No I/O."""
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import product
+
+from meshd import shell
+from meshd.core.state import kubeservices
+from meshd.features.diagnose import ownrules
+from meshd.features.diagnose.facts import Rule, Seen
+from meshd.features.diagnose.faults import Cause, Fault, Place
+from meshd.features.diagnose.legs import Leg, Traffic
+
+IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
+IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "security"))}
+
+
+def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "") -> Iterator[Fault]:
+    """Name the nftables rule that dropped a probe, if any."""
+    rule = seen.dropping_rule
+    if rule is not None and ownrules.is_own(rule):
+        if not ownrules.is_routine(rule):
+            why, remedy = ownrules.explain(rule, seen.dropped)
+            detail = f"meshd on {place} drops {what}: {why} ({seen.dropped})"
+            yield place.fault(Cause.FIREWALL, detail, hint=remedy)
+    elif _is_kube_proxy(rule):
+        yield _by_kube_proxy(place, f"drops {what}: {seen.dropped}")
+    elif seen.dropped:
+        if rule is not None and not rule.handle:
+            hint = f"accept {traffic.label}{' and DNS' * traffic.with_dns} in that chain"
+        hint = hint or f"delete that rule, or accept {traffic.label} before it"
+        detail = f"{place} drops {what}: {seen.dropped}"
+        yield place.fault_line(Cause.FIREWALL, detail, _accept(seen.dropped_by, traffic), hint)
+
+
+def changed(leg: Leg, traffic: Traffic) -> Fault:
+    """Report the other program's rule that rewrote or diverted the probes."""
+    if _is_kube_proxy(leg.seen.changed_by):
+        return _by_kube_proxy(leg.place, f"forwards {leg.what}, and they fail further on: {leg.seen.changed}")
+    detail = f"{leg.place} rewrites or diverts {leg.what}: {leg.seen.changed}"
+    hint = f"delete that rule, or exempt {traffic.label} from it"
+    return leg.place.fault_line(Cause.FIREWALL, detail, _accept(leg.seen.changed_by, traffic), hint)
+
+
+def unseen_nat(leg: Leg, change: str, detail: str = "") -> Fault:
+    """Report NAT whose rule the packet trace did not show. Either argument says what the NAT does."""
+    ipv6 = any(":" in source for source, _, _ in leg.seen.headers.values())
+    hint = (
+        f"delete the NAT rule (`ip{'6' * ipv6}tables-legacy -t nat -S` lists legacy rules, and "
+        "`nft list ruleset` all others); then, or if it is already gone, "
+        "delete the entries that it left in conntrack"
+    )
+    return leg.place.fault(Cause.NAT, detail or f"{leg.place} rewrites {leg.what} (NAT): {change}", hint=hint)
+
+
+def stale_source_nat(leg: Leg) -> Iterator[Fault]:
+    """Report that unanswered probes leave a host from an address that it does not have."""
+    place, seen, own = leg.place, leg.seen, leg.survey.addresses
+    before, after = seen.headers.get("arrives"), seen.headers.get("leaves")
+    if before and after and own and after[0] not in (before[0], *own):
+        detail = f"{place} rewrites the source of {leg.what} to {after[0]} (SNAT), and no answer comes back; "
+        detail += f"the likely cause is that {place} does not have that address"
+        if seen.changed:
+            command = _accept(seen.changed_by, Traffic.of("from", leg.way.path.subnet or before[0]))
+            hint = "correct or delete that rule, or exempt the network from it"
+            yield place.fault_line(Cause.NAT, f"{detail}: {seen.changed}", command, hint)
+        else:
+            yield unseen_nat(leg, "", detail)
+
+
+def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iterator[Fault]:
+    """Report those of the iptables-legacy ``rules``, whose drop counters rose, that lie on a leg."""
+    for rule in (rule for rule in rules if rule.chain not in leg.span.bypassed):
+        which = f"rule {rule.handle}" if rule.handle else "the policy"
+        detail = (
+            f"{leg.place} drops {leg.packets}: {which} of chain {rule.chain} in table {rule.table} of "
+            f"{rule.family} is the likely cause, because its counter rose while the probes were sent"
+        )
+        if _is_kube_proxy(rule):
+            yield _by_kube_proxy(leg.place, detail.removeprefix(f"{leg.place} "))
+        else:
+            yield leg.place.fault_line(Cause.FIREWALL, detail, _accept(rule, traffic), hint)
+
+
+def _is_kube_proxy(rule: Rule | None) -> bool:
+    return rule is not None and (
+        rule.table == kubeservices.TABLE or bool(kubeservices.CHAIN.match(rule.chain))
+    )
+
+
+def _by_kube_proxy(place: Place, what: str) -> Fault:
+    """Report one of kube-proxy's rules. It only carries out a Service's definition, and must stay."""
+    remedy = "check the Service, and trace its backends; to list them: kubectl get endpointslices -A"
+    return Fault(Cause.BACKENDS, f"kube-proxy on {place} {what}", place.host, remedy)
+
+
+def _accept(rule: Rule | None, traffic: Traffic) -> str:
+    """Return a command that accepts ``traffic`` at the start of ``rule``'s chain, or "" if there is none."""
+    # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
+    if rule is None or not traffic.nft or rule.table == "firewalld":
+        return ""
+    if traffic.with_dns and not rule.handle:
+        return " && ".join(_accept(rule, each) for each in (traffic._replace(with_dns=False), Traffic.dns()))
+    program = rule.family if rule.family.endswith("-legacy") else ""
+    if (rule.family, rule.table) in IPTABLES_TABLES and IPTABLES_CHAIN.fullmatch(rule.chain):
+        program = f"{rule.family}tables"  # a rule added with nft could make the table unreadable for iptables
+    if program:
+        head = shell.command(program, "-t", rule.table, "-I", rule.chain)
+        return f"{head} {traffic.iptables} -j ACCEPT"
+    return shell.command("nft", f"insert rule {rule.family} {rule.table} {rule.chain} {traffic.nft} accept")

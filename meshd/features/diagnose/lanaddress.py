@@ -1,0 +1,40 @@
+"""The stage of a trace whose target is a service's LAN address: which host answers for it? No I/O."""
+
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.features.diagnose.facts import Step
+from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed
+from meshd.features.diagnose.targets import Trace, lan_address
+from meshd.features.services import lanholders
+
+
+def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
+    """Name the holder of the target's address. Having none is a fault, even if some machine answers."""
+    if (ip := lan_address(trace.context, trace.target.ip)) is None:
+        return
+    found = lanholders.describe(trace.cluster, ip, lanholders.all_claims(trace.cluster).get(ip, {}))
+    detail = f"LAN address {found.address}: {found.reason}"
+    if not answered and found.host == trace.source.host_name and (driver := _driver_on_same_lan(trace)):
+        detail = (
+            f"{found.host} holds the LAN address {found.address}, and the kernel passes no packets between "
+            f"{trace.source.name}'s {driver} interface and its own host"
+        )
+        remedy = f"attach {trace.source.name} to the service's network too, and call the service by its name"
+        yield Fault(Cause.ADDRESS, detail, found.host, remedy)
+    elif found.state == "held":
+        yield Passed("address", f"{found.host} holds the LAN address {found.address}", found.host)
+    elif found.state == "unattended" or (found.host and answered):
+        yield Step("address", "warn", detail, found.host, found.advice)
+    else:
+        yield Fault(Cause.ADDRESS, detail, found.host, found.advice)
+
+
+def _driver_on_same_lan(trace: Trace) -> str:
+    """Return "macvlan" or "ipvlan" if the source has such an interface on the target's subnet, or else ""."""
+    network = trace.cluster.networks.get(trace.network or b"")
+    if network is None or network.driver not in LAN_DRIVERS:
+        return ""
+    on_lan = any(ip_address(trace.target.ip) in ip_network(each.cidr) for each in network.subnets)
+    return network.driver if on_lan else ""

@@ -1,0 +1,389 @@
+"""Divides the packets' way into legs: one for each namespace or link on which they can get lost. No I/O.
+
+Between two hosts, a probe passes these stages (netfilter hooks, see kernel/firewall/packetwatch.py):
+
+    sent, leaves | port_in, port_out | sent, leaves | arrives, taken | port_in, port_out | arrives, taken
+     container      sender's bridge    VXLAN packet, on both hosts    receiver's bridge      container
+
+This module only sorts the evidence by leg. checks.py looks for the causes.
+"""
+
+import enum
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from meshd.features.diagnose.facts import End, Path, Route, Seen, Survey
+from meshd.features.diagnose.faults import Passed, Place
+
+DNS_PORT = 53
+UNSEEN = Seen()
+# The nft statements that change packets, but are common and rarely stop them.
+SOURCE_NAT, NOTRACK = frozenset({"snat", "masquerade"}), frozenset({"notrack"})
+
+
+class Traffic(NamedTuple):
+    """Packets that a firewall must accept."""
+
+    label: str
+    nft: str = ""  # an nft expression that matches the packets; "" if no command can be suggested
+    iptables: str = ""  # the same match, as iptables arguments
+    with_dns: bool = False  # a chain whose policy drops these packets must also accept the container's DNS
+
+    @classmethod
+    def dns(cls) -> "Traffic":
+        """Describe DNS queries and their answers, even if NAT changes the port, as Docker's resolver does."""
+        nft = "meta l4proto udp ct original proto-dst 53"
+        return cls("DNS queries and answers", nft, "-p udp -m conntrack --ctorigdstport 53")
+
+    @classmethod
+    def udp(cls, port: int) -> "Traffic":
+        """Describe the packets to a UDP port."""
+        return cls(f"UDP {port}", f"udp dport {port}", f"-p udp --dport {port}")
+
+    @classmethod
+    def between(cls, one: str, *others: str) -> "Traffic":
+        """Describe the packets between some addresses, in all directions."""
+        ip, ips = "ip6" if ":" in one else "ip", ",".join(dict.fromkeys((one, *others)))
+        return cls("these packets", f"{ip} saddr {{ {ips} }} {ip} daddr {{ {ips} }}", f"-s {ips} -d {ips}")
+
+    @classmethod
+    def of(cls, direction: Literal["from", "to"], ip: str) -> "Traffic":
+        """Describe all packets from or to an address."""
+        field, option = ("saddr", "-s") if direction == "from" else ("daddr", "-d")
+        return cls("these packets", f"{'ip6' if ':' in ip else 'ip'} {field} {ip}", f"{option} {ip}")
+
+    @classmethod
+    def resolution(cls, address: str) -> "Traffic":
+        """Describe ARP or, for an IPv6 address, neighbour discovery."""
+        if ":" in address:
+            nft = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
+            return cls("neighbour discovery", nft, "-p ipv6-icmp")
+        return cls("ARP", "arp operation { request, reply }")
+
+
+class Span(NamedTuple):
+    """The netfilter hooks that a leg covers."""
+
+    entries: tuple[str, ...] = ()  # the stages at which packets enter the leg
+    exits: tuple[str, ...] = ()  # the stages that they reach if the leg passes them on
+    bypassed: tuple[str, ...] = ()  # the iptables chains that they do not meet
+
+
+SEND = Span(("sent",), ("leaves",), ("INPUT", "FORWARD", "PREROUTING"))
+RECEIVE = Span(("arrives",), ("taken",), ("OUTPUT", "FORWARD", "POSTROUTING"))
+FORWARD = Span(("port_in", "arrives", "routed"), ("leaves", "taken"), ("OUTPUT",))
+BRIDGE = Span(("port_in",), ("port_out",), ("INPUT", "OUTPUT"))
+LOOP = Span(("sent", "arrives"), ("taken",), ("FORWARD",))
+NO_HOOKS = Span()
+
+
+class Part(enum.Enum):
+    """The part of the way that a leg is. Only checks that concern one part ask for it."""
+
+    CONTAINER_OUT = enum.auto()
+    VETH = enum.auto()  # from a container to its bridge port
+    BRIDGE = enum.auto()
+    LAN = enum.auto()  # between two macvlan or ipvlan endpoints
+    HOST_OUT = enum.auto()  # UDP to another host
+    UNDERLAY = enum.auto()  # between two hosts, if nothing arrives
+    HOST_IN = enum.auto()  # UDP from another host
+    TUNNEL_EXIT = enum.auto()  # the receiver's VXLAN device, if a container's packets do not come out of it
+    CONTAINER_IN = enum.auto()
+    ROUTER_OUT = enum.auto()  # the host routes a container's packets
+    BEYOND = enum.auto()  # from the host to an outside address, if no answer comes back
+    ROUTER_IN = enum.auto()  # the host routes answers to a container
+    TO_CLIENT = enum.auto()  # answers of a published port that an outside client does not acknowledge
+    CONTROL = enum.auto()  # TCP between two daemons
+    RELAY = enum.auto()  # DNS queries that meshd relays to a resolver
+    OTHER = enum.auto()
+
+
+class Leg(msgspec.Struct, frozen=True):
+    """The evidence about some packets in one namespace."""
+
+    way: "Way"
+    part: Part
+    place: Place
+    survey: Survey
+    span: Span
+    seen: Seen
+    what: str  # the packets, for messages
+    traffic: Traffic
+    # The packets were not seen further on. Only then are routes, links, qdiscs and NAT rules suspected.
+    stalled: bool = False
+    strict: bool = False  # a rule that rewrites the packets is a fault even if they get further
+    harmless: frozenset[str] = SOURCE_NAT | NOTRACK  # the statements that are no fault on this leg
+    before_nat: Traffic | None = None  # the packets as a NAT rule sees them, if that differs from ``traffic``
+    # The next five fields are keys of ``survey.routes`` or ``survey.devices``, or "" if they do not apply.
+    via: str = ""  # the route that the packets take from here
+    back_via: str = ""  # the route to their source, which rp_filter checks
+    link: str = ""  # the device through which they must leave
+    queue: str = ""  # the device whose qdiscs they pass
+    ingress: str = ""  # if the host must forward them: the device on which they arrive
+    arp: Seen = UNSEEN  # the neighbour resolution that they wait for
+    remote: Seen = UNSEEN  # the same packets on the other host
+    tunnel: bool = False  # they are VXLAN or WireGuard packets
+    passed: Passed | None = None  # the finding if no check reports anything
+
+    @property
+    def route(self) -> Route | None:
+        """The route that the packets take from here, if it was looked up."""
+        return self.survey.routes.get(self.via)
+
+    @property
+    def packets(self) -> str:
+        """The packets as the network layer sees them, for messages: between hosts, their UDP port."""
+        return self.traffic.label if self.part in (Part.HOST_OUT, Part.UNDERLAY, Part.HOST_IN) else self.what
+
+    @property
+    def lost(self) -> bool:
+        """Whether packets entered this leg and none left it. Only then are drop counters consulted."""
+        stages = self.seen.stages
+        return not stages.isdisjoint(self.span.entries) and stages.isdisjoint(self.span.exits)
+
+
+def legs_of(path: Path) -> Iterator[Leg]:
+    """Yield the legs of a container's probes, and then those of the answers."""
+    there, back = Way(path, "out"), Way(path, "back")
+    if path.looped:
+        yield from there.loop()
+    elif path.target.host:
+        yield from there.between_endpoints()
+        yield from back.between_endpoints()
+    else:
+        yield from there.out_of_container()
+        yield from [there.bridge(path.source)] if there.bridged else there.out_of_host()
+        yield from [back.bridge(path.source)] if there.bridged else back.into_host()
+        yield from back.into_container()
+        yield from there.relay() if "taken" in there.left.stages and path.upstream else ()
+
+
+class Way:
+    """One direction of a path: "out" for the probes, or "back" for the answers."""
+
+    def __init__(self, path: Path, direction: Literal["out", "back"]) -> None:
+        self.path, self.direction = path, direction
+        sender, receiver = (path.source, path.target)[:: 1 if direction == "out" else -1]
+        self.sender, self.receiver = sender, receiver
+        self.near, self.far = Place(sender.host_name), Place(receiver.host_name)
+        self.near_survey, self.far_survey = path.survey(sender), path.survey(receiver)
+        # The container's packets on the two hosts, without encapsulation.
+        self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
+        self.swallowed = "port_in" in self.left.stages - self.came.stages  # they reach only the first bridge
+        self.what = f"packets from {sender.name} to {receiver.name}"
+        self.traffic = Traffic.between(sender.ip, receiver.ip)
+        if path.translated:
+            self.traffic = Traffic.between(path.source.ip, path.target.ip, *(ip for ip, _ in path.translated))
+            self.what = self.what if sender.host else f"the answers from {sender.name} to {receiver.name}"
+        elif not sender.host:
+            self.traffic = Traffic.of("from", sender.ip)
+
+    @property
+    def on_link(self) -> bool:
+        """Whether the target's address is in the source's subnet."""
+        return bool(self.path.subnet) and ip_address(self.path.target.ip) in ip_network(self.path.subnet)
+
+    @property
+    def crosses_subnets(self) -> bool:
+        """Whether the target's address is in another subnet of the source's network."""
+        path = self.path
+        others = {*path.subnets} - {path.subnet} if path.subnet else ()
+        return any(ip_address(path.target.ip) in ip_network(each) for each in others)
+
+    @property
+    def bridged(self) -> bool:
+        """Whether a container has the target's address, so that the packets pass no gateway."""
+        path = self.path
+        virtual = path.routed and not path.translated and path.target.ip != path.gateway
+        return self.on_link and bool(path.target.id or virtual)
+
+    @property
+    def next_hop_mac(self) -> str:
+        """The MAC to which the sending container must address its frames, or "" if that is not known."""
+        if self.bridged or self.path.translated or not self.path.routed:
+            return self.receiver.mac
+        return self.near_survey.device("bridge").mac
+
+    def on_host(self, end: End, part: Part, span: Span, seen: Seen = UNSEEN) -> Leg:
+        """Return a leg on ``end``'s host."""
+        survey = self.path.survey(end)
+        return Leg(self, part, Place(end.host_name), survey, span, seen, self.what, self.traffic)
+
+    def inside(self, end: End, part: Part, span: Span, flow: str) -> Leg:
+        """Return a leg in ``end``'s container. ``flow`` is a key of Survey.seen."""
+        path, survey = self.path, self.path.container(end)
+        with_dns = end is path.source and not (path.looped or (path.translated and path.udp))
+        traffic = self.traffic._replace(with_dns=with_dns)
+        return Leg(self, part, Place.of(end), survey, span, survey.seen.get(flow, UNSEEN), self.what, traffic)
+
+    # --- containers -----------------------------------------------------------------------------------------
+    def loop(self) -> Iterator[Leg]:
+        """Yield the legs of a container's packets to its own address, which never leave the container."""
+        what = f"its own packets to {self.receiver.ip}"
+        for part, flow in ((Part.OTHER, "out"), (Part.CONTAINER_IN, "in")):
+            yield replace(
+                self.inside(self.sender, part, LOOP, flow), what=what, stalled=True, link="loopback"
+            )
+
+    def out_of_container(self) -> Iterator[Leg]:
+        """Yield the legs from the sending program to the container's bridge port."""
+        path, sender, left, port = self.path, self.sender, self.left, f"port {self.sender.id}"
+        leg = self.inside(sender, Part.CONTAINER_OUT, SEND, "out")
+        arrived = "port_in" in left.stages and self.next_hop_mac in ("", left.to_mac)
+        stalled, arp = not (left.stages if path.translated else arrived), leg.survey.seen.get("arp", UNSEEN)
+        yield replace(leg, stalled=stalled, harmless=NOTRACK, via="out", queue="interface", arp=arp)
+
+        probed = not path.udp and "port_out" in path.seen(sender, "out_bare").stages
+        if (path.reply if self.direction == "out" else probed) and port in self.near_survey.devices:
+            leg = replace(self.on_host(sender, Part.VETH, NO_HOOKS), what=f"{sender.name}'s packets")
+            arp = path.seen(sender, f"{self.direction}_arp")
+            # The host's own probe makes the receiver ask for the gateway's MAC. That request can teach the
+            # sender the receiver's MAC, so the host may see packets that were stuck during the survey.
+            route = path.container(sender).routes.get("out")
+            was_unresolved = route is not None and route.neighbour == "failed"
+            yield replace(leg, stalled="port_in" not in left.stages or was_unresolved, queue=port, arp=arp)
+
+    def into_container(self) -> Iterator[Leg]:
+        """Yield the legs from the receiver's bridge port to its socket."""
+        path, receiver, handed_over = self.path, self.receiver, "port_out" in self.came.stages
+        answered = self.direction == "out" and "port_in" in path.seen(receiver, "back_bare").stages
+        leg = self.on_host(receiver, Part.OTHER, NO_HOOKS)
+        yield replace(leg, stalled=handed_over and not answered, queue=f"port {receiver.id}")
+
+        leg = self.inside(receiver, Part.CONTAINER_IN, RECEIVE, "in")
+        # If the source is on another host, this host probed the target in its place. The answers to those
+        # probes are visible only inside the target.
+        answered |= path.reply is None and "leaves" in leg.survey.seen.get("out", UNSEEN).stages
+        # A refusal is no proof of delivery, because a firewall or NAT rule in the container may have sent it.
+        refused = (path.reply or path.of(receiver)).answer == "refused"
+        stalled = leg.lost if path.translated else refused or not answered
+        queue = "interface" if handed_over and "arrives" not in leg.seen.stages else ""
+        yield replace(
+            leg, span=RECEIVE if stalled else NO_HOOKS, stalled=stalled, back_via="out", queue=queue
+        )
+
+    # --- bridges and tunnels --------------------------------------------------------------------------------
+    def bridge(self, end: End) -> Leg:
+        """Return the leg across the bridge on ``end``'s host."""
+        seen = self.path.seen(end, f"{self.direction}_bare")
+        leg = self.on_host(end, Part.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
+        # br_netfilter shows bridged packets to the IP firewall, and a service backend's traffic is routed.
+        unrouted = leg.lost and "arrives" in seen.stages and "routed" not in seen.stages
+        return replace(leg, stalled=leg.lost, harmless=NOTRACK, ingress="bridge" if unrouted else "")
+
+    def between_endpoints(self) -> Iterator[Leg]:
+        """Yield the legs from the sending container to the receiving one."""
+        yield from self.out_of_container()
+        yield self.bridge(self.sender)
+        if self.path.tunnelled:
+            yield from self._through_tunnel()
+            yield self.bridge(self.receiver)
+        elif not self.path.routed and self.path.reply is not None and self.direction == "out":
+            yield self.on_host(self.receiver, Part.LAN, NO_HOOKS, self.came)
+        yield from self.into_container()
+
+    def _through_tunnel(self) -> Iterator[Leg]:
+        path, flow = self.path, self.direction
+        entry = replace(self.bridge(self.sender), stalled=True, queue="vxlan")
+        if "vxlan" in self.near_survey.devices and not path.seen(self.sender, flow).stages:
+            yield entry
+        via = "" if path.wireguard_port else "tunnel"
+        sending, *rest = self.between_hosts(flow, path.vxlan_port, via, self.what)
+        yield sending
+        yield from (
+            ()
+            if via or not path.direct
+            else self.between_hosts(f"sealed_{flow}", path.wireguard_port, "tunnel")
+        )
+        yield from rest
+        if self.swallowed and f"port {self.receiver.id}" in self.far_survey.devices:
+            leg = self.on_host(self.receiver, Part.TUNNEL_EXIT, RECEIVE, self.came)
+            yield from (entry, replace(leg, stalled=True, queue="vxlan"))
+
+    def between_hosts(self, flow: str, port: int, via: str, what: str = "") -> Iterator[Leg]:
+        """Yield the legs of the UDP packets ``flow`` from the sender's host to ``port`` on the receiver's.
+
+        ``via`` is the key of their route in Survey.routes, or "" if they travel inside WireGuard.
+        """
+        path, traffic, queue = self.path, Traffic.udp(port), "underlay" if via else "tunnel"
+        left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
+        watched, missing = path.watched(self.receiver), not (came.stages or came.dropped)
+        leg = self.on_host(self.sender, Part.HOST_OUT, SEND, left)
+        leg = replace(leg, what=what or traffic.label, traffic=traffic, tunnel=via != "control")
+        stalled = missing and (watched or not path.answered(self.receiver) or "leaves" not in left.stages)
+        sending = replace(leg, stalled=stalled, strict=self.swallowed or missing, via=via, link="underlay")
+        arp = path.seen(self.sender, "host_arp")
+        yield replace(sending, queue=queue if left.stages else "", arp=arp, remote=came)
+
+        leg = replace(leg, place=self.far, survey=self.far_survey, seen=came, remote=left)
+        if left.stages and missing and watched:
+            unresolved = sending.route is not None and sending.route.neighbour == "failed"
+            arp = path.seen(self.receiver, "host_arp") if unresolved else UNSEEN
+            yield replace(leg, part=Part.UNDERLAY, span=NO_HOOKS, stalled=True, queue=queue, arp=arp)
+        way, taken = f"{traffic.label} from {self.near} to {self.far}", "taken" in came.stages
+        passed = Passed(traffic.label, f"{way} passes", self.far.host, way) if taken else None
+        yield replace(leg, part=Part.HOST_IN, span=RECEIVE, strict=True, passed=passed)
+
+    def connections(self, *, silent: bool = False) -> Iterator[Leg]:
+        """Yield the legs of the sending daemon's TCP connections. ``silent`` says that they get no answer."""
+        path, near, far = self.path, self.near, self.far
+        what = f"connections between {near} and {far}" if silent else f"TCP connections from {near} to {far}"
+        for end, peer, span, flow in (
+            (self.sender, self.receiver, RECEIVE, "control_in"),
+            (self.sender, self.receiver, SEND, "control_out"),
+            (self.receiver, self.sender, RECEIVE, "control_asked"),
+        ):
+            traffic = Traffic.of("to" if span is SEND else "from", path.address_of_host(peer))
+            leg = self.on_host(end, Part.CONTROL, span, path.seen(end, flow))
+            leg = replace(leg, what=what, traffic=traffic, stalled=silent and span is SEND, via="control")
+            yield replace(leg, link="underlay", queue="underlay", arp=path.seen(end, "host_arp"))
+
+    # --- addresses that the host routes or translates -------------------------------------------------------
+    def out_of_host(self) -> Iterator[Leg]:
+        """Yield the legs of a container's packets through its host, which routes them."""
+        path, seen, via = self.path, self.left, "" if self.path.translated else "out"
+        kind = route.kind if (route := self.near_survey.routes.get(via)) else ""
+        # The host does not route the packets of a macvlan or ipvlan.
+        due = bool(seen.stages if path.routed else seen.stages - {"port_in", "port_out"})
+        leg = self.on_host(self.sender, Part.ROUTER_OUT, FORWARD if due else NO_HOOKS, seen)
+        leg = replace(leg, harmless=SOURCE_NAT, strict=bool(path.translated), via=via)
+        # Translated UDP probes are DNS queries, which the host answers and never forwards.
+        forwards = leg.lost and not path.udp if path.translated else path.routed and kind != "local"
+        passed = f"{self.what} {'reach' if kind == 'local' else 'leave'} {self.near}"
+        yield replace(
+            leg,
+            stalled=seen.stages.isdisjoint(FORWARD.exits),
+            link="underlay" if kind == "none" else "",
+            queue="bridge" if leg.lost else "",
+            ingress="bridge" if forwards else "",
+            passed=Passed("outside", passed, self.near.host) if due else None,
+        )
+        if due and path.reply is not None and not path.seen(self.sender, "back_bare").stages:
+            yield replace(leg, part=Part.BEYOND, span=NO_HOOKS, stalled=True, queue="uplink")
+
+    def into_host(self) -> Iterator[Leg]:
+        """Yield the leg of the answers through the host to the container's bridge."""
+        path, seen = self.path, self.came
+        span = NO_HOOKS if not path.routed else SEND if "sent" in seen.stages else FORWARD
+        out = None if path.translated else self.far_survey.routes.get("out")
+        via = f"to {self.receiver.id}" if path.translated else "back"
+        leg = replace(self.on_host(self.receiver, Part.ROUTER_IN, span, seen), via=via)
+        queue, ingress = "bridge" if seen.stages else "", "uplink" if out and out.kind != "local" else ""
+        yield replace(leg, stalled="port_out" not in seen.stages, queue=queue, ingress=ingress)
+
+    def relay(self) -> Iterator[Leg]:
+        """Yield the legs of the DNS queries that the host relays to its own resolvers."""
+        left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
+        # If the container addressed the upstream resolver, its answers were traced as answers to the probes.
+        if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
+            came = back
+        leg, what = self.on_host(self.sender, Part.RELAY, SEND, left), "the queries that meshd relays"
+        stalled = not (came.stages or came.dropped)
+        yield replace(leg, what=what, traffic=Traffic.udp(DNS_PORT), stalled=stalled, via="relay")
+        if "sent" in left.stages:
+            answers = Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
+            yield replace(leg, span=RECEIVE, seen=came, what=f"the answers to {what}", traffic=answers)

@@ -1,0 +1,134 @@
+"""Explains why one of meshd's own nftables rules dropped or rejected a probe. No I/O.
+
+Such a rule is never the cause itself. It enforces a setting, or passes on a failure that happened elsewhere.
+"""
+
+import re
+from typing import NamedTuple
+
+from meshd.core.plan.names import MARK
+from meshd.features.diagnose.facts import Rule
+
+OWN_TABLE = re.compile(rf"{MARK}([-_]\w+)*")
+POLICY_TABLE = "policy"  # ends the names of the tables that enforce a network policy
+
+
+class Reason(NamedTuple):
+    """The purpose of some rules."""
+
+    chain: str  # a regular expression
+    why: str
+    remedy: str
+    table: str = ""  # the end of the table's name
+    expression: str = ""  # a part of the rule, in nft syntax
+
+
+_OWN_PORTS = "containers and other programs may not send to meshd's own gossip and tunnel ports"
+# The first match counts.
+REASONS = (
+    Reason(
+        r"m_(refuse|service)",
+        "the service does not have that port, or this host knows no ready backend for it",
+        "check the service's ports and backends: meshctl service ls",
+    ),
+    Reason(
+        r"m_(sent|stray)",
+        "the frames have an isolated container's MAC or address, but use another bridge port than its own",
+        "look for a foreign port on the network's bridge: bridge link",
+    ),
+    Reason(
+        ".*",
+        "a Kubernetes NetworkPolicy does not allow them",
+        "see which policy denied them: meshctl policy denied",
+        table="_podpolicy",
+    ),
+    Reason(
+        ".*",
+        "the network policy, as this host has it, does not allow them",
+        "check the isolations and rules: meshctl policy ls",
+        table=POLICY_TABLE,
+    ),
+    Reason(
+        r"m_closed",
+        "meshd's name server takes only DNS queries, and internal networks reach nothing else on the host",
+        "to test the name server, trace it with --port 53 --udp",
+    ),
+    Reason(
+        ".*",
+        "the network is internal",
+        "to reach the host or the outside, attach the container to a network that is not internal",
+        expression="@m_internal",
+    ),
+    Reason(r"m_(forward|containers)", _OWN_PORTS, "use another port", expression="dport"),
+    Reason(r"m_tunnelled", _OWN_PORTS, "use another port"),
+    Reason(
+        r"m_(raw|loopback|containers)",
+        "their source address looks forged: it belongs to this host, or to a network on another interface",
+        "look for an address or subnet that is used twice: ip address; ip route show table all",
+    ),
+    Reason(
+        r"m_open",
+        (
+            "they come from outside the container's network, and match neither a published port "
+            "nor a connection in conntrack"
+        ),
+        "publish the container's port, and connect to the host's address",
+    ),
+    Reason(
+        r"m_bare",
+        "they were not masqueraded, possibly because of a notrack rule or another program's NAT rule",
+        "delete that rule; to find it: nft list ruleset; iptables-legacy-save; ip6tables-legacy-save",
+    ),
+    Reason(
+        r"m_stranger",
+        "the tunnel packets come from an address that this host does not know as a member's",
+        "exempt the tunnel from NAT between the hosts",
+    ),
+    Reason(
+        r"m_encrypted",
+        "the network is encrypted, and the packets travel outside its WireGuard tunnel",
+        "delete the NAT or routing rule that diverts them: nft list ruleset; ip -6 rule",
+    ),
+    Reason(
+        r"m_container_(ip|udp6)",
+        "the container may not act as a DHCP server",
+        "if it should, attach it with --allow dhcp-server",
+    ),
+    Reason(
+        r"m_(foreign|container_arp|claim|chosen_\w+)",
+        "their source address or MAC is not one that meshd gave to the container (anti-spoofing)",
+        (
+            "look for an added address, a NAT rule or forwarding in the container; "
+            "attach a router with --allow forwarding"
+        ),
+    ),
+)
+UNKNOWN = "the cause is unknown", "check whether another program changes meshd's rules: meshctl doctor"
+
+
+def is_own(rule: Rule | None) -> bool:
+    """Return whether a rule is in one of meshd's tables."""
+    return rule is not None and bool(OWN_TABLE.fullmatch(rule.table))
+
+
+def is_policy(rule: Rule | None) -> bool:
+    """Return whether a rule enforces a network policy."""
+    return rule is not None and is_own(rule) and rule.table.endswith(POLICY_TABLE)
+
+
+def is_routine(rule: Rule) -> bool:
+    """Return whether one of meshd's rules drops packets as part of its normal work.
+
+    One turns a resolver's failure into an ICMP error for the container (dns/redirect.py), and the other drops
+    a reply after sending a copy (services/rules.py).
+    """
+    return (rule.chain == "m_host" and rule.table.endswith("_names")) or rule.chain == "m_replies"
+
+
+def explain(rule: Rule, expression: str) -> tuple[str, str]:
+    """Return why one of meshd's rules dropped a probe, and the remedy. ``expression`` is in nft syntax."""
+    for each in REASONS:
+        located = re.fullmatch(each.chain, rule.chain) and rule.table.endswith(each.table)
+        if located and each.expression in expression:
+            return each.why, each.remedy
+    return UNKNOWN

@@ -1,0 +1,46 @@
+"""The stage of a trace that asks each network policy whether it allows the flow (state/rulings.py)."""
+
+from meshd.core.state.rulings import Flow, Ruling
+from meshd.features.diagnose.facts import End, Step
+from meshd.features.diagnose.faults import Cause, Fault, Finding
+from meshd.features.diagnose.targets import Trace, same_container
+
+
+async def rulings(trace: Trace, port: int) -> list[Ruling]:
+    """Return the verdicts of the policies that apply between a trace's ends. ``port`` is 0 for a ping."""
+    cluster, ends = trace.cluster, (trace.source, trace.target)
+    source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in ends)
+    if source is None or not trace.target.ip or (target is not None and target.network != source.network):
+        return []
+    if same_container(cluster, *(end.id for end in ends)):
+        return []  # the packets never leave the container
+    return await _ask(trace, Flow(source, trace.source.ip, target, trace.target.ip, port, trace.request.udp))
+
+
+async def diagnose(trace: Trace) -> list[Finding]:
+    """Report the policies' verdicts on the traced flow."""
+    reply, found = trace.request.reply, list[Finding]()
+    for each in await rulings(trace, trace.port):
+        if each.allowed:
+            found.append(Step("policy", "ok", each.reason, remedy=each.remedy))
+        elif trace.target.id and reply is not None and reply.well:
+            what = f"{trace.target.name} answers although the policy denies {each.reason}"
+            found.append(Fault(Cause.POLICY, what, remedy="meshctl doctor --all"))
+        else:
+            found.append(_denial(each))
+    return found
+
+
+async def for_client(trace: Trace, client: str, server: End, port: int) -> list[Fault]:
+    """Report the policies that keep the address ``client`` from the container behind a published port."""
+    target = trace.cluster.endpoints.get(bytes.fromhex(server.id))
+    found = await _ask(trace, Flow(None, client, target, server.ip, port)) if target else []
+    return [_denial(each) for each in found if not each.allowed]
+
+
+async def _ask(trace: Trace, flow: Flow) -> list[Ruling]:
+    return [ruling for judge in trace.context.judges if (ruling := await judge(flow))]
+
+
+def _denial(ruling: Ruling) -> Fault:
+    return Fault(Cause.POLICY, f"the policy denies {ruling.reason}", remedy=ruling.remedy)

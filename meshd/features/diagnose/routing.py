@@ -1,0 +1,196 @@
+"""Asks the kernel how it routes a packet: by which route, routing rule and neighbour entry.
+
+All calls block. ``ip`` is a pyroute2.IPRoute. Route requests are packed by hand, for two reasons. pyroute2
+cannot put a port in a route look-up. It also cannot make the kernel filter a route dump, and a router's full
+routing table is too large to read unfiltered.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import Iterable
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_network
+from typing import Any, NamedTuple
+
+import msgspec
+
+from meshd.errors import KernelError
+from meshd.features.diagnose.facts import Route
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.netlink import Netlink
+
+RTM_NEWROUTE, RTM_GETROUTE = 24, 26
+RTA_DST, RTA_SRC, RTA_IIF, RTA_MARK, RTA_IP_PROTO, RTA_DPORT = 1, 2, 3, 16, 27, 29
+RTMSG = struct.Struct(
+    "=8BI"
+)  # struct rtmsg: family, destination and source prefix lengths, tos, table, protocol, scope, type, flags
+RTM_F_FIB_MATCH = 0x2000  # return the routing table entry that matched, like `ip route get fibmatch`
+# Makes the kernel report the route's routing table. IPv4 only: IPv6 does so anyway, and rejects the flag.
+RTM_F_LOOKUP_TABLE = 0x1000
+MAIN, LOCAL = 254, 255
+RTN_LOCAL = 2
+REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_* use the same numbers
+REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
+FR_ACT_TO_TBL, FIB_RULE_INVERT = 1, 2
+NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
+
+
+class Packet(NamedTuple):
+    """The properties of a packet that routing rules can select."""
+
+    destination: str
+    source: str = ""
+    arrives_on: str = ""  # the input interface of a forwarded packet; "" for a local one
+    protocol: int = 0  # the IP protocol number; 0 stands for ICMP or ICMPv6
+    port: int = 0  # destination port
+    mark: int = 0
+
+
+def look_up(
+    ip: Any, link: Netlink, packet: Packet, addresses: Iterable[tuple[int, IPv4Interface | IPv6Interface]]
+) -> Route:
+    """Return how the packet is routed. ``addresses`` has the namespace's addresses with their ifindex."""
+    destination = ip_address(packet.destination)
+    ping = socket.IPPROTO_ICMP if destination.version == 4 else socket.IPPROTO_ICMPV6
+    packet = packet._replace(protocol=packet.protocol or ping)
+    try:
+        found = _accepted(ip, link, packet)
+    except KernelError as error:
+        found = _rejected(ip, link, packet, error.errno) or Route(
+            packet.destination, "none" if error.errno == errno.ENETUNREACH else "refused"
+        )
+    connected = [
+        (each.network.prefixlen, index, each) for index, each in addresses if destination in each.network
+    ]
+    if not connected:
+        return found
+    _, index, address = max(connected, key=lambda each: each[0])
+    return msgspec.structs.replace(found, subnet=str(address.network), subnet_device=name_of(index))
+
+
+def name_of(index: int) -> str:
+    """Return an interface's name, or "" if there is no such interface."""
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return ""
+
+
+def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
+    """Describe the route of a packet. Raises KernelError if the kernel rejects the packet."""
+    flags = RTM_F_FIB_MATCH | (RTM_F_LOOKUP_TABLE if _family(packet) == socket.AF_INET else 0)
+    resolved, entry = _get(link, packet, 0), _get(link, packet, flags)
+    table, index, gateway = entry.get("RTA_TABLE"), resolved.get("RTA_OIF") or 0, resolved.get("RTA_GATEWAY")
+    rules = () if table in (MAIN, LOCAL) else _rules(ip, packet)
+    rule = next((_priority(each) for each in rules if each.get("FRA_TABLE") == table), None)
+    kind = "local" if resolved["type"] == RTN_LOCAL else "unicast"
+    state, mac = _neighbour(ip, gateway or packet.destination, index)
+    return Route(
+        packet.destination, kind, name_of(index), gateway or "", _prefix(entry), table, rule,
+        neighbour=state, neighbour_mac=mac, mtu=entry.get(("RTA_METRICS", "RTAX_MTU")) or 0,
+    )  # fmt: skip
+
+
+def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
+    """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
+    kind, routes = REJECT_BY_ERRNO.get(error), []
+    if kind is not None:
+        request = frames.request(RTM_GETROUTE, 0, RTMSG.pack(_family(packet), 0, 0, 0, 0, 0, 0, kind, 0))
+        routes = [
+            _decoded(chunk[start:end])
+            for chunk in link.dump(request, settled=False)
+            for message, _, start, end in frames.split(chunk)
+            if message == RTM_NEWROUTE
+        ]
+    covering = [each for each in routes if ip_address(packet.destination) in ip_network(_prefix(each))]
+    for rule in _rules(ip, packet):
+        if rule["action"] in REJECTS:
+            return Route(packet.destination, REJECTS[rule["action"]], rule=_priority(rule))
+        table = rule.get("FRA_TABLE")
+        found = [each for each in covering if each.get("RTA_TABLE") == table and each["type"] == kind]
+        if rule["action"] == FR_ACT_TO_TBL and found:
+            best, via = (
+                max(found, key=lambda each: each["dst_len"]),
+                None if table == MAIN else _priority(rule),
+            )
+            return Route(packet.destination, REJECTS[best["type"]], "", "", _prefix(best), table, via)
+    return None
+
+
+def _get(link: Netlink, packet: Packet, flags: int) -> Any:
+    destination = ip_address(packet.destination)
+    bits = destination.max_prefixlen
+    body = RTMSG.pack(_family(packet), bits, bits if packet.source else 0, 0, 0, 0, 0, 0, flags)
+    body += frames.attribute(RTA_DST, destination.packed) + frames.u32(RTA_MARK, packet.mark)
+    body += frames.attribute(RTA_IP_PROTO, bytes([packet.protocol]))
+    if packet.source:
+        body += frames.attribute(RTA_SRC, ip_address(packet.source).packed)
+    if packet.arrives_on:
+        body += frames.u32(RTA_IIF, socket.if_nametoindex(packet.arrives_on))
+    if packet.port:
+        body += frames.attribute(RTA_DPORT, packet.port.to_bytes(2))
+    (answer,) = link.get([frames.request(RTM_GETROUTE, 0, body)])
+    if isinstance(answer, KernelError):
+        raise answer
+    return _decoded(answer)
+
+
+def _decoded(message: bytes) -> Any:
+    from pyroute2.netlink.rtnl.rtmsg import rtmsg
+
+    route = rtmsg(message)
+    route.decode()
+    return route
+
+
+def _rules(ip: Any, packet: Packet) -> list[Any]:
+    """Return the routing rules that select a packet, in order."""
+    rules = ip.get_rules(family=_family(packet))
+    return [rule for rule in rules if _selects(rule, packet) != bool(rule["flags"] & FIB_RULE_INVERT)]
+
+
+def _selects(rule: Any, packet: Packet) -> bool:
+    for attribute, length, address in (
+        ("FRA_DST", rule["dst_len"], packet.destination),
+        ("FRA_SRC", rule["src_len"], packet.source),
+    ):
+        if length and not (
+            address and ip_address(address) in ip_network((rule.get(attribute), length), False)
+        ):
+            return False
+    first, _, last = (rule.get("FRA_DPORT_RANGE") or "0:65535").partition(":")
+    return (
+        rule.get("FRA_IIFNAME") in (None, packet.arrives_on or "lo")
+        and rule.get("FRA_IP_PROTO") in (None, packet.protocol)
+        and not rule.get("FRA_OIFNAME")
+        and not rule.get("FRA_L3MDEV")
+        and not ((rule.get("FRA_FWMARK") or 0) ^ packet.mark) & (rule.get("FRA_FWMASK") or 0)
+        and int(first) <= packet.port <= int(last or first)
+    )
+
+
+def _neighbour(ip: Any, address: str, index: int) -> tuple[str, str]:
+    """Return a neighbour entry's state ("learned", "permanent", "failed", or "" if absent) and its MAC."""
+    from pyroute2 import NetlinkError
+
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        (entry,) = ip.neigh("get", dst=address, ifindex=index, family=family)
+    except NetlinkError:
+        return "", ""
+    if entry["state"] & (NUD_INCOMPLETE | NUD_FAILED):
+        return "failed", ""
+    return "permanent" if entry["state"] & NUD_PERMANENT else "learned", entry.get("NDA_LLADDR") or ""
+
+
+def _family(packet: Packet) -> int:
+    return socket.AF_INET6 if ":" in packet.destination else socket.AF_INET
+
+
+def _prefix(route: Any) -> str:
+    everything = "::" if route["family"] == socket.AF_INET6 else "0.0.0.0"
+    return f"{route.get('RTA_DST') or everything}/{route['dst_len']}"
+
+
+def _priority(rule: Any) -> int:
+    return int(rule.get("FRA_PRIORITY") or 0)

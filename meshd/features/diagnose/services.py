@@ -1,0 +1,152 @@
+"""The stage of a trace that lists a service's backends with their states, and examines the paths to them."""
+
+import errno
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from meshd import shell
+from meshd.core.state.readiness import Health
+from meshd.errors import BadRequest
+from meshd.features.diagnose import backends, collect, paused, sites
+from meshd.features.diagnose.facts import Step
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
+from meshd.features.diagnose.path import examine, listens_only, not_tried
+from meshd.features.diagnose.targets import Trace, end_of
+from meshd.features.services import health, probe, spec
+from meshd.features.services.table import Backend
+from meshd.model import EndpointId, Service, text_ip
+
+LISTED_MAX = 20  # backends listed by name; the rest are only counted
+
+
+def active(trace: Trace) -> list[Backend]:
+    """Return the backends that get new connections in the traced address family."""
+    return [each for each in trace.backends if each.address(6 if trace.family == 16 else 4)]
+
+
+async def diagnose(trace: Trace, service: Service) -> list[Finding]:
+    """Diagnose the path to a service. Raises BadRequest."""
+    if trace.request.udp:
+        raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
+    cluster, reply = trace.cluster, trace.request.reply
+    failures = await health.failures(cluster, service, trace.backends[:LISTED_MAX])
+    found: list[Finding] = [*_backend_steps(trace, failures)]
+    if trace.port and trace.port not in trace.tcp_ports:
+        inspect = shell.meshctl("service", "inspect", backends.full_name(cluster, service))
+        what = f"service {service.name} has no TCP port {trace.port}"
+        return [*found, Fault(Cause.PORT, what, remedy=inspect)]
+    if not active(trace):
+        return [*found, await _none_ready(trace, service, failures)]
+    fault = None if reply is not None and reply.well else await _search(trace, service)
+    return [*found, *_outcome(trace, service, fault)]
+
+
+async def _search(trace: Trace, service: Service) -> Fault | None:
+    """Follow the probes through the source's host, and then examine the paths to the backends."""
+    cluster, path, to = trace.cluster, collect.probed(trace), trace.tcp_ports.get(trace.port, 0)
+    if path.container(trace.source).routes:  # a list of sockets alone has no routes
+        ips = (text_ip(ip) for each in active(trace) for ip in each.ips)
+        path = replace(collect.translated(path, ips, to), reply=None)
+        fault = best(examine(await collect.with_evidence(cluster, path, trace.network)))
+        if fault is not None and fault.certainty is Certainty.SEEN:
+            return fault
+
+    def port_closed(fault: Fault, open_ports: list[int]) -> Fault:
+        return backends.with_mapping(cluster, fault, service, trace.port, to, open_ports)
+
+    return await backends.first_fault(
+        trace, [each.id for each in active(trace)], to, port_closed, from_source=True
+    )
+
+
+def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Finding]:
+    source, reply, port = trace.source, trace.request.reply, trace.port
+    there = f"service {service.name}" + f" port {port}" * bool(port)
+    what = f"{there} does not answer {source.name}"
+    if reply is None:
+        arguments: tuple[object, ...] = (trace.request.target, "--port", port)
+        if not port:  # no host can probe the service's own address
+            udp = next(iter(spec.port_maps(service.ports))).target
+            arguments = (active(trace)[0].id.hex()[:12], "--port", udp, "--udp")
+        remote = source.host != trace.cluster.me.hex()
+        step = not_tried(source, *arguments, inconclusive=remote and fault is not None)
+        if not (port or fault):
+            step = replace(step, detail="not tried: only a backend's UDP port can be tested")
+        yield from filter(None, [fault, step])
+        yield Summary(f"nothing wrong was found up to {there}")
+    elif reply.well:
+        yield Passed("reply", f"a backend answers {source.name}", source.host_name)
+        yield Summary(f"{source.name} reaches {there}")
+    elif fault is None:
+        what = (
+            f"{reply.lost} of {reply.sent} connections from {source.name} to {there} fail"
+            if reply.lossy
+            else what
+        )
+        what += "; the cause is unknown: nothing wrong was found with the backends examined"
+        remedy = f"on {source.host_name}: meshctl doctor; meshctl diff"
+        yield Fault(Cause.REPLY, what, remedy=remedy, certainty=Certainty.SYMPTOM)
+    elif fault.certainty is Certainty.UNASKED:
+        what += f"; the cause is unknown, as a backend's host could not be asked: {fault.detail}"
+        yield replace(fault, detail=what)
+    else:
+        yield fault
+
+
+async def _none_ready(trace: Trace, service: Service, failures: dict[EndpointId, str]) -> Fault:
+    """Report that a service has no ready backend. ``failures`` says why their health checks fail."""
+    cluster, to = trace.cluster, trace.tcp_ports.get(trace.port, 0)
+    if not trace.backends:
+        return backends.missing(cluster, service, f"service {service.name} has no backend")
+    if any(each.active for each in trace.backends):
+        version = "IPv6" if trace.family == 16 else "IPv4"
+        what = f"no backend of service {service.name} passes the health check over {version}"
+        return Fault(Cause.BACKENDS, what, remedy=f"make the backends listen on {version} too")
+    backend = next((each for each in trace.backends if each.id in failures), trace.backends[0])
+    id_, name, host = backend.id.hex()[:12], backend.endpoint.name, cluster.host_name(backend.endpoint.host)
+    what = f"no backend of service {service.name} is ready"
+    look = shell.meshctl("trace", trace.source.id[:12], id_, *(("--port", to) if to else ()))
+    remedy, in_docker = f"examine {name}, as root on {host}: {look}", _failing_in_docker(trace.backends)
+    refused = probe.connect_failure(to, errno.ECONNREFUSED)
+    if backend.endpoint.draining:
+        remedy = shell.meshctl("endpoint", "undrain", id_)
+    elif all(failures.get(each.id) == refused for each in trace.backends[:LISTED_MAX]):
+        what = f"the health check's connections to that port are refused, so {what}"
+        inside = trace.request.inside.get(backend.id.hex())
+        ports = inside.open_ports(end_of(cluster, backend.id, trace.family).ip) if inside else []
+        ports = [] if to in ports else ports
+        what += f": {name} {listens_only(ports)}" if ports else ""
+        remedy = remedy if inside else f"examine {name}, as root on {host}: {trace.command}"
+        fault = Fault(Cause.BACKENDS, what, remedy=remedy)
+        return backends.with_mapping(cluster, fault, service, trace.port, to, ports)
+    elif failure := failures.get(backend.id):
+        what += f": {name} fails the health check {service.check} ({failure})"
+        update = shell.meshctl("service", "update", backends.full_name(cluster, service), "--check", "CHECK")
+        remedy = f"if the check is wrong: {update}; otherwise {remedy}"
+    elif in_docker is not None:
+        remedy = await paused.read_health_log(cluster, in_docker)
+    return Fault(Cause.BACKENDS, what, remedy=remedy)
+
+
+def _failing_in_docker(among: Sequence[Backend]) -> Backend | None:
+    """Return a backend that fails Docker's health check, unless the operator has drained another."""
+    failing = (each for each in among if each.endpoint.health == Health.UNHEALTHY)
+    return None if any(each.endpoint.draining for each in among) else next(failing, None)
+
+
+def _backend_steps(trace: Trace, failures: dict[EndpointId, str]) -> Iterator[Step]:
+    """Describe the backends. ``failures`` has the results of their failed health checks."""
+    for backend in trace.backends[:LISTED_MAX]:
+        endpoint, host = backend.endpoint, trace.cluster.host_name(backend.endpoint.host)
+        detail = f"{endpoint.name} ({', '.join(map(text_ip, endpoint.ips[:1]))}) is {backend.state}"
+        detail += f": {backend.reason}" if backend.reason else ""
+        detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""
+        if backend.active and backend.state != "ready":
+            detail += "; it is used because no backend is ready"
+        route = sites.route(trace.cluster, trace.cluster.node, endpoint.host)
+        if route.relay and trace.source.host == trace.cluster.me.hex():
+            detail += f"; {route.route}"
+        yield Step("backend", "ok" if backend.active else "out", detail, host)
+    if rest := trace.backends[LISTED_MAX:]:
+        yield Step("backend", "unknown", f"{len(rest)} more, of which {sum(b.active for b in rest)} are used")

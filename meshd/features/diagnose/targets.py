@@ -1,0 +1,365 @@
+"""Resolves the two arguments of a trace, once, into the ``Trace`` that all later stages work on."""
+
+import time
+from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
+from operator import attrgetter
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from meshd import shell
+from meshd.core.plan.desired import BRIDGED_DRIVERS
+from meshd.core.plan.firewall import isolates_ports
+from meshd.core.state import compose
+from meshd.core.state.labels import Labels
+from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
+from meshd.core.state.networks import vips
+from meshd.core.swim.members import State
+from meshd.errors import Conflict, NotFound
+from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.facts import End, Seen, Survey
+from meshd.features.diagnose.faults import Cause, Fault
+from meshd.features.diagnose.path import AWAY
+from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.dns.zone import contains
+from meshd.features.services import hostports, lancheck, lanholders, spec
+from meshd.features.services.table import Backend
+from meshd.model import UNKNOWN_NETNS, EndpointId, HostId, Network, NetworkId, Service, text_first, text_ip
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.events import EventBus
+from meshd.system.agent.tables import Tables
+
+SEARCHED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop; this takes 2 ms
+NAMED_MAX = 4
+
+
+class Trace(NamedTuple):
+    """A request with its resolved ends."""
+
+    context: Context
+    request: TraceRequest
+    source: End
+    target: End
+    network: NetworkId | None = None  # the source's network; None for a client outside the cluster
+    barred: Fault | None = None  # why the networks' settings rule the path out
+    namesakes: Sequence[EndpointId] = ()  # the endpoints, on all networks, that the target's text means
+    service: Service | None = None  # the service that the target is
+    backends: Sequence[Backend] = ()  # that service's backends, the inactive ones first
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster of the host that runs the trace."""
+        return self.context.cluster
+
+    @property
+    def tcp_ports(self) -> dict[int, int]:
+        """The backends' port for each of the service's TCP ports."""
+        ports = spec.port_maps(self.service.ports) if self.service else ()
+        return {each.port: each.target for each in ports if each.protocol == "tcp"}
+
+    @property
+    def port(self) -> int:
+        """The traced port: the requested one, or a service's first TCP port, or 0 for a ping."""
+        return self.request.port or next(iter(self.tcp_ports), 0)
+
+    @property
+    def family(self) -> int:
+        """The length in bytes of the traced addresses."""
+        return 16 if ":" in self.target.ip else 4
+
+    @property
+    def sender(self) -> End:
+        """The source, with the address from which its container sent the probes."""
+        sent = self.request.inside.get(self.source.id, Survey()).seen.get("out", Seen()).headers.get("sent")
+        return replace(self.source, ip=sent[0]) if sent and packed(sent[0]) else self.source
+
+    @property
+    def command(self) -> str:
+        """The command that repeats this trace to a TCP port, on any host."""
+        source = self.source.id[:12] or self.request.source
+        return shell.meshctl("trace", source, self.request.target, "--port", self.port)
+
+
+async def resolve(context: Context, request: TraceRequest, *, any_replica: bool = False) -> Trace:
+    """Resolve both ends. Raises NotFound, Conflict.
+
+    If a name is ambiguous, prefer endpoints that share a network, then local ones. With ``any_replica``, a
+    name that several endpoints on the source's network share means the first of them.
+    """
+    cluster, text, ip, on = context.cluster, request.target, packed(request.target), context.cluster.endpoints
+    sources, named = await endpoints_named(cluster, request.source), await endpoints_named(cluster, text)
+    # A source endpoint may have been removed while we awaited the search for the target.
+    if not (sources := [id_ for id_ in sources if id_ in on]):
+        return await _from_outside(context, request)
+    if service := _service(context, request, sources, named):
+        return service
+    shared = {on[id_].network for id_ in sources} & {on[id_].network for id_ in named}
+    sources, targets = ([id_ for id_ in ids if on[id_].network in shared] or ids for ids in (sources, named))
+    from_id = _source(cluster, request.source, sources, ip)
+    source = on[from_id]
+    project = compose.origin(source.labels).project
+    targets, named = (compose.meaning(project, {}, _labels(cluster, ids))[1] for ids in (targets, named))
+    if targets:
+        beside = [id_ for id_ in targets if on[id_].network == source.network and id_ != from_id]
+        preferred = _local_first(cluster, beside or targets)
+        replicas = beside and all(text in (on[id_].name, *on[id_].aliases) for id_ in preferred)
+        to_id = min(preferred) if replicas and any_replica else only(cluster, text, preferred)
+        ends = pair(cluster, from_id, to_id, ip)
+        return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
+    if ip is None:
+        raise _unknown_target(cluster, cluster.events, end_of(cluster, from_id), text)
+    ends = end_of(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
+    return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
+
+
+def _labels(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId, Labels]]:
+    return [(id_, tables.endpoints[id_].labels) for id_ in ids]
+
+
+def _service(
+    context: Context, request: TraceRequest, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+) -> Trace | None:
+    """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
+    cluster, table, ip = context.cluster, context.services, packed(request.target)
+    network, _, name = request.target.rpartition("/")
+    ids = {
+        service.network: id_
+        for id_, service in table.items()
+        if ip in service.ips
+        or (service.name == name.lower() and network in ("", cluster.networks.display_name(service.network)))
+    }
+    if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
+        return None
+    source = cluster.endpoints[from_id := _source(cluster, request.source, sources, None)]
+    service = table[id_ := ids[source.network]]
+    rivals = [each for each in named if cluster.endpoints[each].network == source.network]
+    project = compose.origin(source.labels).project
+    foreign = not (ip or network) and table.is_foreign(id_, project)
+    if not compose.meaning(project, {id_: foreign}, _labels(cluster, rivals)).services:
+        return None
+    ip = ip or next((a for a in service.ips for b in source.ips if len(a) == len(b)), service.ips[0])
+    backends = sorted(table.backends(id_), key=attrgetter("active", "endpoint.name", "endpoint.host"))
+    ends = end_of(cluster, from_id, len(ip)), End(service.name, text_ip(ip))
+    return Trace(context, request, *ends, source.network, service=service, backends=backends)
+
+
+async def _from_outside(context: Context, request: TraceRequest) -> Trace:
+    """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
+    cluster, client, ip = context.cluster, packed(request.source), packed(request.target)
+    removed = _removed(cluster.events, text_ip(client) if client else request.source)
+    if client and ip and len(client) == len(ip) and not removed:
+        source, target = (End(text_ip(each), text_ip(each)) for each in (client, ip))
+        if len(hosts := await hosts_at(context, target.ip)) == 1:
+            target = replace(target, host=hosts[0].hex(), host_name=cluster.host_name(hosts[0]))
+            return Trace(context, request, source, target)
+    hint = "meshctl endpoint ls lists them"
+    hint += "; for a client outside the cluster, trace to a host's cluster address with --port" * bool(client)
+    raise NotFound(f"no endpoint {request.source[:80]!r}", removed or hint)
+
+
+def host_addresses(tables: Tables, host: HostId) -> list[str]:
+    """Return a host's tunnel address and gossip address, or two empty strings if the host is away."""
+    facts, member = tables.hosts.get(host), tables.members.get(host)
+    if facts is None or member is None or host in tables.forgotten or str(member.state) in AWAY:
+        return ["", ""]
+    return [text_ip(facts.vtep), member.address.host]
+
+
+def lan_address(context: Context, address: str) -> bytes | None:
+    """Return an address in packed form if it is a service's LAN address, and otherwise None."""
+    return packed(address) if address in lancheck.in_use(context.services.values()) else None
+
+
+async def hosts_at(context: Context, address: str, *, ask: bool = True) -> list[HostId]:
+    """Return the hosts that have an address. With ``ask``, also find one on which a service is published."""
+    cluster = context.cluster
+    if (ip := lan_address(context, address)) is not None:
+        holder = lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
+        return [] if holder is None else [holder]
+    hosts = [host for host in cluster.members if address in host_addresses(cluster, host)]
+    return hosts or (await hostports.hosts_with(cluster, context.served, address) if ask else [])
+
+
+def _unknown_target(tables: Tables, events: EventBus, source: End, text: str) -> NotFound:
+    hint = _removed(events, text) or "meshctl endpoint ls lists them; or give an address"
+    if "." in text and source.host != tables.me.hex():
+        hint += f". A DNS name is resolved only as root on {source.host_name}: "
+        hint += shell.meshctl("trace", source.name, text[:253])
+    if name := _failed_host(tables):
+        hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
+        hint += shell.meshctl("ping", name)
+    return NotFound(f"no endpoint {text[:80]!r}", hint)
+
+
+def same_container(tables: Tables, one: str, other: str) -> bool:
+    """Return whether two endpoint ids are equal, or belong to one network namespace on this host."""
+    first, second = (tables.attachments.get(bytes.fromhex(id_)) for id_ in (one, other))
+    if first is None or second is None or first.netns_cookie == UNKNOWN_NETNS:
+        return bool(one) and one == other
+    return first.netns_cookie == second.netns_cookie
+
+
+def _removed(events: EventBus, text: str) -> str:
+    """Return a hint about the last removed endpoint with this name or address, or "" if no event has one."""
+    for event in reversed(events.recent()):
+        if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
+            when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
+            return (
+                f"its endpoint on {host} was removed from network {event['network']} at {when}. "
+                f"On {host}, check whether the container has stopped or keeps restarting "
+                "(Docker: `docker ps --all`), and start or attach it again"
+            )
+    return ""
+
+
+def _failed_host(tables: Tables) -> str:
+    """Return the name of a host that gossip does not reach, or "" if it reaches all."""
+    failed = (each.id for each in tables.members.values() if each.state == State.FAILED)
+    return next(map(tables.host_name, failed), "")
+
+
+def unless_unheard(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
+    """Qualify the finding that an endpoint does not exist, if this host may only lack its record."""
+    if not (name := _failed_host(tables)):
+        return what, remedy
+    return (
+        f"{what}, unless it is new on {name}, which gossip does not reach",
+        f"if it is on {name}: {shell.meshctl('ping', name)}; otherwise {remedy}",
+    )
+
+
+def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | None) -> EndpointId:
+    """Choose the source among the endpoints that ``text`` names. Raises Conflict.
+
+    If they all belong to one local container, choose an endpoint from which it can reach the address ``ip``.
+    """
+    found = _local_first(tables, found)
+    first = tables.attachments.get(found[0])
+    if first is None or not tables.attachments.in_same_namespace(first) >= {*found}:
+        return only(tables, text, found)
+
+    def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
+        endpoint = tables.endpoints[id_]
+        network = tables.networks.get(endpoint.network)
+        has_family = ip is None or any(len(each) == len(ip) for each in endpoint.ips)
+        if network is None:
+            return True, True, True, ""
+        return not (ip and contains(network, ip)), not has_family, network.internal, network.name
+
+    return min(found, key=rank)
+
+
+async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
+    """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
+    ip, start = packed(text), text.lower()
+    by_id: list[EndpointId] = []
+    named: list[EndpointId] = []
+    by_prefix: list[EndpointId] = []
+    for number, (id_, endpoint) in enumerate(list(tables.endpoints.items()), 1):
+        if text == endpoint.name or text in endpoint.aliases or ip in endpoint.ips:
+            named.append(id_)
+        if id_.hex().startswith(start):
+            (by_id if len(start) == 2 * len(id_) else by_prefix).append(id_)
+        if not number % SEARCHED_AT_ONCE:
+            await trio.lowlevel.checkpoint()
+    found = by_id or named or (by_prefix if len(start) >= ID_PREFIX_MIN_CHARS else [])
+    return [id_ for id_ in found if id_ in tables.endpoints]  # some may have gone meanwhile
+
+
+def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
+    """Of several endpoints with the same name, return those on this host, or all if none is here."""
+    return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
+
+
+def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
+    """Return the only endpoint in ``found``. Raises NotFound, Conflict."""
+    if not found:
+        hint = "meshctl members and meshctl endpoint ls list them"
+        raise NotFound(f"no host or endpoint {text[:80]!r}", hint)
+    if len(found) > 1:
+        on, shown = tables.endpoints, tables.networks.display_name
+        each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {tables.host_name(on[i].host)}" for i in found]
+        listed = text_first(each, NAMED_MAX, str)
+        raise Conflict(f"{text[:80]} means {len(found)} endpoints: {listed}", "give the id")
+    return found[0]
+
+
+def packed(text: str) -> bytes | None:
+    """Return ``text`` as a packed address, or None if it is not an address."""
+    try:
+        return ip_address(text).packed
+    except ValueError:
+        return None
+
+
+def pair(tables: Tables, source: EndpointId, target: EndpointId, ip: bytes | None = None) -> tuple[End, End]:
+    """Describe two endpoints using a common address family, or the family of ``ip`` if given."""
+    common = {*map(len, tables.endpoints[source].ips)} & {*map(len, tables.endpoints[target].ips)}
+    family = len(ip) if ip is not None else min(common, default=4)
+    return end_of(tables, source, family), end_of(tables, target, family)
+
+
+def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
+    """Describe an endpoint as one end of a path.
+
+    ``family`` is the length in bytes (4 or 16) of the address to use. By default, the first address is used.
+    """
+    endpoint = tables.endpoints[id_]
+    ip = min(endpoint.ips, key=lambda each: len(each) != family, default=b"")
+    end = replace(host_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
+    return replace(end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"))
+
+
+def host_end(tables: Tables, host: HostId) -> End:
+    """Describe a host itself, rather than one of its endpoints, as one end of a path."""
+    member, name = tables.members.get(host), tables.host_name(host)
+    state = "forgotten" if host in tables.forgotten else "unknown" if member is None else str(member.state)
+    return End(name, "", host=host.hex(), host_name=name, host_state=state)
+
+
+def barred(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | None:
+    """Return a fault if the networks' settings keep two endpoints apart."""
+    if same_container(tables, source.hex(), target.hex()):
+        return None
+    one, other = tables.endpoints[source], tables.endpoints[target]
+    mine, theirs = (tables.networks.display_name(each.network) or each.network.hex() for each in (one, other))
+    if one.network != other.network:
+        what = f"{one.name} is on network {mine}, {other.name} on {theirs}: networks do not reach each other"
+        return Fault(
+            Cause.RULES, what, "", f"attach {one.name} to {theirs} too, or publish a port of {other.name}"
+        )
+    network = tables.networks.get(one.network)
+    if network is not None and isolates_ports(network):
+        what = f"network {mine} keeps its endpoints from each other (isolate-ports)"
+        return Fault(Cause.RULES, what, "", "use another network")
+    return None
+
+
+def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | None:
+    """Return a fault if ``source`` cannot reach ``ip``, which is not an endpoint's."""
+    endpoint = tables.endpoints[source]
+    network = tables.networks.get(endpoint.network)
+    name, address = tables.networks.display_name(endpoint.network), ip_address(ip)
+    if all(len(each) != len(ip) for each in endpoint.ips):
+        what = f"{endpoint.name} has no IPv{address.version} address on network {name}"
+        return Fault(
+            Cause.RULES, what, "", f"attach {endpoint.name} to a network with an IPv{address.version} subnet"
+        )
+    if network is None or ip in vips.packed(network):  # any endpoint may have taken a virtual address
+        return None
+    for subnet in network.subnets if is_ours(network) else ():
+        if address in ip_network(subnet.cidr) and str(address) != subnet.gateway:
+            listing = shell.meshctl("endpoint", "ls", "--network", name)
+            what, remedy = unless_unheard(tables, f"no endpoint on {name} has the address {address}", listing)
+            return Fault(Cause.RULES, what, "", remedy)
+    if network.internal:
+        what = f"network {name} is internal: nothing leaves it"
+        return Fault(Cause.RULES, what, "", f"attach {endpoint.name} to another network too")
+    return None
+
+
+def is_ours(network: Network | None) -> bool:
+    """Return whether meshd assigns all of a network's addresses, unlike on a LAN with other machines."""
+    return network is not None and network.driver in BRIDGED_DRIVERS

@@ -1,0 +1,112 @@
+"""Runs `meshctl trace`, as one pipeline:
+
+    targets.py     resolves the two arguments
+    the stages     policy, the source's path, then a service's backends or the host with a published port;
+                   for a Kubernetes Service, kubeservices.py takes their place
+      collect.py   asks a path's hosts for their evidence (evidence.py)
+      path.py      checks the path's ends, and each leg between them (legs.py, checks.py)
+    faults.py      ranks the faults, and builds the verdict
+
+Collecting evidence takes seconds, so a stage runs only if no earlier stage has found a fault.
+"""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from meshd.errors import BadRequest, NotFound
+from meshd.features.diagnose import (
+    clients,
+    collect,
+    faults,
+    kubeservices,
+    lanaddress,
+    lookup,
+    paused,
+    policy,
+    published,
+    services,
+    targets,
+)
+from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.facts import Path, Verdict
+from meshd.features.diagnose.faults import Finding, Passed, Summary, best
+from meshd.features.diagnose.path import examine, outcome
+from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.diagnose.targets import Trace
+from meshd.features.policy.kubeservices import Call
+
+
+async def diagnose(context: Context, request: TraceRequest) -> Verdict:
+    """Diagnose the path between two ends. Raises NotFound, Conflict, BadRequest."""
+    if request.lookup is not None and targets.packed(request.target) is None:
+        raise BadRequest("to: with a lookup, this must be the resolver's address")
+    trace = await targets.resolve(context, request)
+    if request.lookup is not None:
+        return faults.verdict([await lookup.diagnose(trace, request.lookup)])
+    answered = request.reply is not None and request.reply.answer == "answered"
+    entry = await published.locate(trace, ask=not answered)
+    call = None if entry and entry.publisher else await kubeservices.locate(trace)
+    if isinstance(call, Call):
+        return faults.verdict([*_ends(trace), *await kubeservices.diagnose(trace, call)])
+    found = [*_ends(trace), *lanaddress.diagnose(trace, answered=answered)]
+    # If the target may be a Service, the policies' verdicts on its address mean nothing.
+    found += [call] if call else await policy.diagnose(trace)
+    found += [] if best(found) else await _follow(trace, entry, answered=answered)
+    behind = entry.publisher.endpoints if entry and entry.publisher else []
+    behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
+    return faults.verdict(await paused.review(trace, behind, clients.review(trace, found)))
+
+
+def _ends(trace: Trace) -> Iterator[Finding]:
+    source, target, service = trace.source, trace.target, trace.service
+    if trace.network is None:
+        yield Passed("from", f"{source.ip}, which is not an endpoint")
+    else:
+        network = trace.cluster.networks.display_name(trace.network)
+        yield Passed("from", f"{source.name} ({source.ip}) on {network}", source.host_name)
+    called = target.ip if target.name == target.ip else f"{target.name} ({target.ip})"
+    called = f"service {called}, {', '.join(service.ports)}" if service else called
+    yield Passed("to", called, target.host_name)
+
+
+async def _follow(trace: Trace, entry: published.Entry | None, *, answered: bool) -> list[Finding]:
+    """Examine the paths that the packets take, in their order."""
+    if trace.barred is not None:
+        return [trace.barred]
+    if trace.service is not None:
+        return await services.diagnose(trace, trace.service)
+    if trace.network is None:
+        if entry is None:
+            hint = "for a client outside the cluster, give a published TCP port with --port"
+            raise NotFound(f"no endpoint {trace.source.ip!r}", hint)
+        return await published.diagnose(trace, entry)
+    path = replace(collect.probed(trace), onward=entry is not None and not answered)
+    found = examine(path := await _from_source(trace, path))
+    if entry is not None and path.onward and not best(found):
+        found += await published.diagnose(trace, entry)
+        if best(found) and path.reply is not None:
+            return found
+    found += published.untested_backends(entry) if entry is not None and answered else ()
+    found += [*outcome(path, found)]
+    if entry and entry.publisher and entry.client and not best(found) and isinstance(found[-1], Summary):
+        found.append(published.limits(trace, entry, found[-1]))
+    return found
+
+
+async def _from_source(trace: Trace, path: Path) -> Path:
+    """Collect the evidence about the probes, which may reach the host through a network such as Docker's.
+
+    If they leave the container through an endpoint, or without reaching the host, the path starts at the
+    source's own endpoint, because the container's routes are then the likelier fault.
+    """
+    cluster, sender = trace.cluster, trace.sender
+    if not (path.target.id or sender == path.source or (path.reply is not None and path.reply.well)):
+        left = "leaves" in path.inside[sender.id].seen["out"].stages
+        if not (left and await targets.endpoints_named(cluster, sender.ip)):
+            # Without the endpoint's id and network, the host ignores meshd's devices, which are not in use.
+            other = replace(path, source=replace(sender, id=""), subnet="", gateway="", routed=True)
+            other = await collect.with_evidence(cluster, other, None)
+            if not left or "arrives" in other.seen(sender, "out_bare").stages:
+                return replace(other, source=sender, network="a network that meshd does not manage")
+    return await collect.with_evidence(cluster, path, trace.network)

@@ -1,0 +1,285 @@
+"""Answers queries from the cluster's current state, and identifies the sender of a query."""
+
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Set
+from typing import Protocol
+
+import msgspec
+import trio
+
+from meshd.core.plan.firewall import isolates_ports
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.state import compose, pods
+from meshd.core.state.compose import Meaning
+from meshd.core.state.names import Names
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.readiness import Reach
+from meshd.core.swim.members import State
+from meshd.features.dns import message
+from meshd.features.dns.message import Answer, Question, Reply
+from meshd.features.dns.records import StaticNames
+from meshd.features.dns.resolvconf import HostResolvers
+from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
+from meshd.features.dns.watch import Watch
+from meshd.features.dns.zone import Client, ServiceNames, Zone, contains
+from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+
+HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # source addresses of this host's queries
+
+INDEX_BATCH = 1000  # endpoints whose names are loaded between yields; this takes a few milliseconds
+CACHE_MAX_BYTES = 8 << 20
+ENTRY_BYTES = 700  # Python's overhead for one cache entry
+RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
+RECENT_MAX = 128  # how many of a container's questions a snapshot answers
+# The pause after a snapshot grows with its size, so that snapshots take a constant share of the CPU.
+SNAPSHOT_PAUSE_S, SNAPSHOT_BYTES_PER_S = 0.2, 100_000
+
+
+class Proxied(Protocol):
+    """A container whose queries a proxy receives."""
+
+    endpoints: frozenset[EndpointId]
+    recent: dict[Question, None]  # the questions that meshd has answered, least recent first
+
+
+class Directory:
+    """Looks up DNS names and clients. The results are cached until the cluster changes."""
+
+    def __init__(
+        self, tables: Tables, reconciler: Reconciler, static_names: StaticNames, resolvers: HostResolvers
+    ) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
+        self._static_names = static_names
+        self._resolvers = resolvers
+        self._names = Names()
+        # The endpoints whose DNS names need updating. The value is the endpoint's previous record, if any,
+        # whose names must be removed.
+        self._due: dict[EndpointId, Endpoint | None] = {}
+        self._wake = trio.Event()
+        self.outdated = trio.Event()  # set when the last snapshot may no longer be right
+        self._zone: Zone | None = None
+        # By source address, or by the endpoints of a container whose queries a proxy receives (proxy.py).
+        self._clients: dict[str | frozenset[EndpointId], Client | None] = {}
+        self._reachable: dict[tuple[str, str], bool] = {}
+        self._answers: dict[tuple[Client, str, int], Answer] = {}
+        self._cached_bytes = 0
+        self._services: ServiceNames | None = None
+        self._broken: Set[tuple[HostId, bool]] = frozenset()
+        self._off: Set[HostId] = frozenset()
+        self.replies: dict[tuple[str, bytes], Reply] = {}
+        """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
+        self.askers: set[str] = set()  # the addresses of the clients that have sent a query
+        self.watch_of: Callable[[str | frozenset[EndpointId]], Watch | None] = lambda _: None
+        """Finds the watch on a container, given its address or its endpoints. Policy replaces this."""
+
+    def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
+        """Note that an endpoint was added, changed or removed."""
+        self._due.setdefault(id_, before)
+        self._wake.set()
+        if before is not None and id_ not in self._tables.endpoints:
+            self.askers.difference_update(map(text_ip, before.ips))
+
+    def use_services(self, services: ServiceNames) -> None:
+        """Also answer queries for these services' names. Call ``forget`` whenever a service changes."""
+        self._services = services
+
+    def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
+        """Set the broken data paths, as (host, whether encrypted), so that answers prefer other replicas."""
+        self._broken = paths
+        self.forget()
+
+    def set_off(self, hosts: Set[HostId]) -> None:
+        """Set the hosts that have shut down, which answers treat like failed ones."""
+        self._off = frozenset(hosts)
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop the cached DNS answers and the cached information about clients."""
+        for cache in (self.replies, self._answers, self._clients, self._reachable):
+            cache.clear()
+        self._zone, self._cached_bytes = None, 0
+        self.outdated.set()
+
+    def remember(self, container: Proxied, question: Question) -> None:
+        """Include the reply to a container's question in the following snapshots."""
+        if question not in container.recent:
+            self.outdated.set()
+        container.recent[question] = container.recent.pop(question, None)
+        if len(container.recent) > RECENT_MAX:
+            del container.recent[next(iter(container.recent))]
+
+    async def snapshots(self, containers: Mapping[str, Proxied]) -> AsyncGenerator[str, None]:
+        """Yield a ``Snapshot`` as JSON, and another after each change. ``containers`` may change too."""
+        while True:
+            self.outdated, snapshot = trio.Event(), Snapshot(static=[*self._static_names])
+            for key, container in [*containers.items()]:
+                if (client := self.container(container.endpoints)) is not None:
+                    snapshot.views[key] = self._view(client._replace(internal=False), container.recent)
+                    for id_ in client.networks:
+                        if id_.hex() not in snapshot.networks:
+                            snapshot.networks[id_.hex()] = self._names_on(id_)
+                await trio.lowlevel.checkpoint()
+            yield (text := msgspec.json.encode(snapshot).decode())
+            await trio.sleep(SNAPSHOT_PAUSE_S + len(text) / SNAPSHOT_BYTES_PER_S)
+            await self.outdated.wait()
+
+    def _view(self, client: Client, questions: Iterable[Question]) -> View:
+        replies = ((each, self.reply_to(client, each, tcp=False)) for each in questions)
+        packed = [(question, reply.pack(bytes(2))) for question, reply in replies if reply]
+        return View([id_.hex() for id_ in client.networks], client.search, packed)
+
+    def _names_on(self, id_: NetworkId) -> NetworkNames:
+        network, services = self._tables.networks[id_], self._services.on(id_) if self._services else []
+        subnets = [each.cidr for each in network.subnets]
+        return NetworkNames(f".{network.name.lower()}", subnets, self._names.on(id_), services)
+
+    async def load(self) -> None:
+        """Load all endpoints' names at start-up.
+
+        Unlike new names, these resolve at once, because the kernel still has the previous daemon's entries.
+        """
+        self._due = dict.fromkeys(self._tables.endpoints)
+        ids = [*self._due]
+        for start in range(0, len(ids), INDEX_BATCH):
+            self._index(ids[start : start + INDEX_BATCH])
+            await trio.lowlevel.checkpoint()
+
+    async def follow(self) -> None:
+        """Update DNS names as endpoints change. A new name resolves only once its endpoint is reachable."""
+        while True:
+            await self._wake.wait()
+            self._wake = trio.Event()
+            self._index([id_ for id_ in self._due if id_ not in self._tables.endpoints])
+            due = [*self._due]
+            await self._reconciler.settled()
+            self._index(due)
+
+    def _index(self, ids: list[EndpointId]) -> None:
+        due = [id_ for id_ in ids if id_ in self._due]
+        for id_ in due:
+            self._names.put(id_, self._due.pop(id_), self._tables.endpoints.get(id_))
+        if due:
+            self.forget()
+
+    def reply(self, source: str, request: bytes, *, tcp: bool) -> bytes | None:
+        """Return meshd's reply to a DNS request, or None if the request must be relayed upstream."""
+        client, question = self.client(source), message.read(request)
+        if client is None or question is None:
+            return message.error(request, message.REFUSED) if client is None or client.internal else None
+        self.askers.add(source)
+        if (reply := self.reply_to(client, question, tcp=tcp)) is None:
+            return None
+        if not (tcp or ((watch := self.watch_of(source)) and watch.wants(request))):
+            self._count_cached_bytes(2 * len(request))
+            self.replies[source, request[2:]] = reply
+        return reply.pack(request)
+
+    def reply_to(self, client: Client, question: Question, *, tcp: bool) -> Reply | None:
+        """Return meshd's reply to a client's question, or None if the name is not meshd's to answer."""
+        key = client, question.name, question.type
+        answer = self._answers.get(key)
+        if answer is None:
+            answer = self._current_zone().answer(question.name, question.type, client)
+            if answer is None:
+                return None
+            self._count_cached_bytes(len(answer.data) + RECORD_BYTES * answer.count)
+            self._answers[key] = answer
+        if question.edns:
+            answer = Answer(message.BADVERS)
+        return Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
+
+    def _count_cached_bytes(self, size: int) -> None:
+        if self._cached_bytes > CACHE_MAX_BYTES:
+            self.forget()
+        self._cached_bytes += ENTRY_BYTES + size
+
+    def _current_zone(self) -> Zone:
+        tables = self._tables
+        if self._zone is None:
+            failed = {member.id for member in tables.members.values() if member.state == State.FAILED}
+            static, reach = self._static_names, Reach(failed | self._off, self._broken)
+            self._zone = Zone(self._names, tables.endpoints, tables.networks, static, reach, self._services)
+        return self._zone
+
+    def client(self, source: str) -> Client | None:
+        """Return the client at a source address, or None if it is neither this host nor a local container."""
+        if source not in self._clients:
+            self._count_cached_bytes(0)
+            self._clients[source] = self._identify(source)
+        return self._clients[source]
+
+    def container(self, ids: frozenset[EndpointId]) -> Client | None:
+        """Return the client that has these local endpoints, or None if none of them exists any more."""
+        if ids not in self._clients:
+            self._count_cached_bytes(0)
+            self._clients[ids] = self._client_with(ids & self._tables.attachments.keys(), ())
+        return self._clients[ids]
+
+    def _identify(self, source: str) -> Client | None:
+        tables = self._tables
+        if source in HOST_SOURCES:
+            return Client(tuple(sorted(tables.networks)))
+        ip, local = Address(source, 0).packed, self._local_networks()
+        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in tables.attachments]
+        ids = [
+            other for id_ in ids for other in tables.attachments.in_same_namespace(tables.attachments[id_])
+        ]
+        # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
+        # by the subnet that contains the address.
+        return self._client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
+
+    def _client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
+        """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
+        tables = self._tables
+        endpoints = [tables.endpoints[id_] for id_ in ids if id_ in tables.endpoints]
+        found = {each.network for each in endpoints} or set(otherwise)
+        networks = tuple(sorted(found & tables.networks.keys()))
+        if not networks:
+            return None
+        namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
+        searches = not namespace and all(self._searches_first(tables.attachments[id_]) for id_ in ids)
+        search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
+        project = max((compose.origin(each.labels).project for each in endpoints), default="")
+        internal = all(tables.networks[id_].internal for id_ in networks)
+        return Client(networks, internal, namespace, search, project)
+
+    def _searches_first(self, attachment: Attachment) -> bool:
+        """Return whether a container's resolver may append search domains before it tries the bare name."""
+        if attachment.owner.startswith("docker/"):
+            # Docker gives containers ndots:0 (bare name first), unless the host's resolv.conf sets ndots.
+            return self._resolvers.sets_ndots
+        return not attachment.cluster_search
+
+    def may_reach(self, source: str, server: str) -> bool:
+        """Return whether meshd's firewall lets the container at ``source`` reach the DNS server ``server``.
+
+        The answer can be False only if the server's address is on a meshd network.
+        """
+        if (source, server) not in self._reachable:
+            self._count_cached_bytes(0)
+            client, ip = self.client(source), Address(server, 0).packed
+            self._reachable[source, server] = client is not None and all(
+                (id_ in client.networks and not isolates_ports(network))
+                or server in [subnet.gateway for subnet in network.subnets]
+                for id_ in self._local_networks()
+                if contains(network := self._tables.networks[id_], ip)
+            )
+        return self._reachable[source, server]
+
+    def meaning(self, client: Client, name: str) -> Meaning[NetworkId, Endpoint]:
+        """Return the networks whose service a short name stands for, or else the endpoints."""
+        return self._current_zone().meaning(name, client.networks, client)
+
+    def is_on_network(self, address: str) -> bool:
+        """Return whether an address is on a bridge or overlay network that this host's containers use."""
+        ip = Address(address.partition("%")[0], 0).packed
+        return any(contains(self._tables.networks[id_], ip) for id_ in self._local_networks())
+
+    def _local_networks(self) -> list[NetworkId]:
+        """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""
+        tables = self._tables
+        networks = tables.networks
+        used = tables.endpoints.networks_of(tables.me)
+        return [id_ for id_ in used if id_ in networks and networks[id_].driver not in LAN_DRIVERS]

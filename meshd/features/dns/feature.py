@@ -1,0 +1,78 @@
+"""The name server: its state, its routes and metrics, and the changes that invalidate its answers."""
+
+from collections.abc import Iterator, Sequence
+from typing import ClassVar
+
+from meshd.core.plan.source_routing import has_default_route
+from meshd.core.state.store import Change
+from meshd.core.swim import events as swim
+from meshd.features.base import Feature, Metric
+from meshd.features.dns.records import StaticNames
+from meshd.features.dns.routes import ROUTES
+from meshd.features.dns.server import Resolver
+from meshd.model import Endpoint, Kind, Network
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks
+
+
+class DnsFeature(Feature):
+    """Answers containers' DNS queries."""
+
+    routes = ROUTES
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.static_names = StaticNames()
+        self.resolver = Resolver(cluster, self.static_names)
+
+    metrics: ClassVar[Sequence[Metric["DnsFeature"]]] = (
+        Metric(
+            "dns_queries",
+            "DNS queries that meshd answered itself or relayed.",
+            lambda dns: dns.resolver.queries,
+            ("result",),
+            counter=True,
+        ),
+        Metric(
+            "dns_refused",
+            "DNS queries and connections that were refused or dropped.",
+            lambda dns: dns.resolver.refused(),
+            ("reason",),
+            counter=True,
+        ),
+    )
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Invalidate cached answers when the records or the members change."""
+        resolver = self.resolver
+
+        def forget(_: object) -> None:
+            resolver.forget()
+
+        def endpoint_changed(change: Change) -> None:
+            resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
+
+        def attachment_changed(_: Change) -> None:
+            resolver.other_bridges.changed()
+            resolver.forget()
+
+        def network_changed(change: Change) -> None:
+            network = change.body or change.former
+            if isinstance(network, Network) and not has_default_route(network):
+                resolver.check_redirect()
+            resolver.forget()
+
+        yield Hooks(
+            index={Kind.RECORD: self.static_names.follow},
+            rulesets=[resolver.redirect, resolver.redirect.labels],
+            routing=[resolver.reply_rules],
+            on_record={
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+                Kind.NETWORK: network_changed,
+                Kind.LOCAL_NETWORK: network_changed,
+                Kind.ATTACHMENT: attachment_changed,
+                Kind.RECORD: forget,
+            },
+            on_event={swim.MemberAlive: forget, swim.MemberFailed: forget},
+        )

@@ -1,0 +1,106 @@
+"""Redirects the DNS queries that a Docker container sends through one of Docker's own bridges.
+
+A container that is also on one of Docker's networks may have its default route there, and a network driver
+cannot change that. meshd recognises the container by its veth on Docker's bridge, which leads into the same
+namespace as the container's meshd veth. The source address would be unreliable, because Docker reuses
+addresses at once and lets containers forge them. redirect.py then rewrites the source to the container's
+meshd address.
+"""
+
+import contextlib
+import socket
+
+import structlog
+import trio
+
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.errors import KernelError
+from meshd.features.dns.redirect import Redirect
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.kernel.namespace import Namespace
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink.watch import RTNLGRP_LINK
+
+log = structlog.get_logger("meshd.dns")
+
+REST, REST_MAX_S = 2, 0.1
+"""Between scans of the devices, pause REST times as long as the last scan took, up to REST_MAX_S."""
+
+
+class OtherBridges:
+    """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
+
+    def __init__(self, tables: Tables, reconciler: Reconciler, kernel: Namespace, redirect: Redirect) -> None:
+        self._tables = tables
+        self._reconciler = reconciler
+        self._kernel = kernel
+        self._redirect = redirect
+        self._changed = trio.Event()
+
+    def changed(self) -> None:
+        """Note that a local endpoint was added or removed."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Rescan the network devices whenever they change, as long as this host has Docker endpoints."""
+        while True:
+            self._changed = trio.Event()
+            if self._addresses():
+                await self._follow()
+            else:
+                await self._changed.wait()
+
+    async def _follow(self) -> None:
+        try:
+            with netlink.open_socket(netlink.NETLINK_ROUTE, 1 << 16) as events:
+                events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, RTNLGRP_LINK)
+                while self._addresses():
+                    began = trio.current_time()
+                    await self.refresh()
+                    await trio.sleep(min(REST * (trio.current_time() - began), REST_MAX_S))
+                    await self._next_change(events)
+        except OSError as error:  # no netlink link events; server.py still rescans periodically
+            log.warning("new ports on Docker's bridges are noticed late", error=error.strerror, seldom=True)
+            await self._changed.wait()
+        await self.refresh()
+
+    async def _next_change(self, events: socket.socket) -> None:
+        async def readable() -> None:
+            await trio.lowlevel.wait_readable(events)
+            self._changed.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(readable)
+            await self._changed.wait()
+            nursery.cancel_scope.cancel()
+        self._changed = trio.Event()
+        with contextlib.suppress(OSError):  # recv fails once the event queue is empty or has overflowed
+            while True:
+                events.recv(1, socket.MSG_DONTWAIT)
+
+    async def refresh(self) -> None:
+        """Find the containers' veths on other programs' bridges, and redirect the DNS queries from them."""
+        ports = {}
+        if veths := set(self._addresses()):
+            try:
+                ports = await self._reconciler.in_kernel_thread(self._kernel.names.other_ports, veths)
+            except KernelError as error:
+                log.warning("queries on Docker's bridges are not redirected", error=error.what, seldom=True)
+        addresses = self._addresses()
+        self._redirect.set_ports(
+            {port: [ip for veth in own for ip in addresses.get(veth, ())] for port, own in ports.items()}
+        )
+
+    def _addresses(self) -> dict[str, tuple[bytes, ...]]:
+        """Return the addresses of Docker endpoints by veth name, skipping internal and LAN networks."""
+        tables = self._tables
+        return {
+            attachment.host_if: endpoint.ips
+            for id_, attachment in tables.attachments.items()
+            if attachment.owner.startswith("docker/")
+            and (endpoint := tables.endpoints.get(id_)) is not None
+            and (network := tables.networks.get(endpoint.network)) is not None
+            and not network.internal
+            and network.driver not in LAN_DRIVERS
+        }

@@ -1,0 +1,29 @@
+"""The routing rules for the name server's replies into networks that have no default route. No I/O."""
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.plan.routing import Entry, Prefix, RouteSet, RoutingRule
+from meshd.core.plan.source_routing import has_default_route
+from meshd.model import Network
+
+_SERVERS = [Prefix.host(ip_address(server).packed) for server in NAME_SERVERS]
+
+
+def route_set() -> RouteSet:
+    """Create the set for the rules. After a restart, they stay until the name server has started."""
+    return RouteSet(_owns, from_records=False)
+
+
+def wanted(networks: Iterable[Network]) -> list[RoutingRule]:
+    """Return the rules if a network needs them. Any rule slows the host's route lookups until it reboots."""
+    if all(map(has_default_route, networks)):
+        return []
+    # Earlier versions write these rules without a protocol, and would add a second copy after a rollback.
+    return [RoutingRule(server.version, NAME_TABLE, source=server, protocol=0) for server in _SERVERS]
+
+
+def _owns(entry: Entry) -> bool:
+    return isinstance(entry, RoutingRule) and entry.table == NAME_TABLE and entry.source in _SERVERS

@@ -1,0 +1,48 @@
+"""The API's routes for static DNS records."""
+
+import msgspec
+
+from meshd.features.dns import records
+from meshd.features.dns.records import StaticNames
+from meshd.model import text_ip
+from meshd.system.agent.cluster import Cluster
+from meshd.system.http.route import REMOVED, Call, CreateResult, Query, RemovedShape, Route
+
+ADDRESS = Query("address", "Remove only this address.")
+
+
+class RecordShape(msgspec.Struct, frozen=True):
+    """A static DNS record."""
+
+    name: str
+    addresses: list[str]
+
+
+def _show(static_names: StaticNames, name: str) -> RecordShape:
+    return RecordShape(name, sorted(map(text_ip, static_names.get(name, ()))))
+
+
+async def _list_dns_records(static_names: StaticNames, call: Call) -> list[RecordShape]:
+    """List the static DNS records."""
+    return [_show(static_names, name) for name in sorted(static_names)]
+
+
+async def _add_dns_record(
+    cluster: Cluster, static_names: StaticNames, call: Call, body: records.RecordRequest
+) -> CreateResult[RecordShape]:
+    """Add an address to a static DNS record."""
+    name, new = await records.add(cluster, body)
+    return CreateResult(_show(static_names, name), new)
+
+
+async def _remove_dns_record(cluster: Cluster, call: Call) -> RemovedShape:
+    """Remove a static DNS record, or one of its addresses."""
+    await records.remove(cluster, call.path_value, call.request.query.get("address"))
+    return REMOVED
+
+
+ROUTES = (
+    Route("GET", "/v1/dns", _list_dns_records),
+    Route("POST", "/v1/dns", _add_dns_record, "name-add"),
+    Route("DELETE", "/v1/dns/{name}", _remove_dns_record, "name-remove", (ADDRESS,)),
+)

@@ -1,0 +1,56 @@
+"""The copy of the cluster's names from which a standby answers (standby.py). No I/O."""
+
+from ipaddress import ip_address, ip_network
+
+import msgspec
+
+from meshd.features.dns import message
+from meshd.features.dns.message import Question
+from meshd.features.dns.zone import BACKENDS_PREFIX, DOMAIN
+
+
+class NetworkNames(msgspec.Struct, frozen=True):
+    """The names that exist on one network, in lower case."""
+
+    suffix: str  # a dot and the network's name
+    subnets: list[str]
+    endpoints: list[str]
+    services: list[str]
+
+
+class View(msgspec.Struct, frozen=True):
+    """The part of the cluster that one container sees."""
+
+    networks: list[str]  # keys of ``Snapshot.networks``
+    search: tuple[str, ...]  # see zone.Client
+    replies: list[tuple[Question, bytes]]  # the current UDP replies to its recent questions
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """The names that this host's containers may ask for."""
+
+    networks: dict[str, NetworkNames] = {}
+    static: list[str] = []  # from `meshctl dns add`
+    views: dict[str, View] = {}  # by the container's key
+
+    def has(self, view: View, question: Question) -> bool:
+        """Return whether the cluster, and not the site's resolver, has the answer to a question."""
+        name, networks = question.name, [self.networks[each] for each in view.networks]
+        if f".{name}".endswith(f".{DOMAIN}"):
+            return True
+        if question.type == message.PTR and (ip := message.reversed_address(name)):
+            return any(ip_address(ip) in ip_network(cidr) for each in networks for cidr in each.subnets)
+        return question.type in (message.A, message.AAAA) and any(
+            short in self.static
+            or self.is_service(view, short.removeprefix(BACKENDS_PREFIX))
+            or any(_is_among(short, each, each.endpoints) for each in networks)
+            for short in {name.removesuffix(each).removesuffix(f".{DOMAIN}") for each in ("", *view.search)}
+        )
+
+    def is_service(self, view: View, name: str) -> bool:
+        """Return whether NAME or NAME.NETWORK is a service on one of the container's networks."""
+        return any(_is_among(name, self.networks[id_], self.networks[id_].services) for id_ in view.networks)
+
+
+def _is_among(name: str, network: NetworkNames, names: list[str]) -> bool:
+    return any(each in names for each in {name, name.removesuffix(network.suffix)})

@@ -1,0 +1,268 @@
+"""Decides which names belong to the cluster, and what their records are. No I/O.
+
+meshd is authoritative below mesh.internal and for the reverse names of its subnets. For a short name (NAME or
+NAME.NETWORK, without that domain), it answers only A and AAAA queries, and relays other types.
+"""
+
+import functools
+import ipaddress
+import re
+import struct
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from meshd.core.state import pods, readiness
+from meshd.core.state.compose import Meaning, meaning
+from meshd.core.state.labels import Labels
+from meshd.core.state.names import Names, parents_of
+from meshd.features.dns import message
+from meshd.features.dns.message import NOERROR, NXDOMAIN, Answer
+from meshd.model import Endpoint, EndpointId, Network, NetworkId
+
+DOMAIN = "mesh.internal"
+"""The top-level domain ``internal`` is reserved for private use (ICANN, 2024)."""
+
+TTL_S = 5
+NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
+
+BACKENDS_PREFIX = "all."  # the name all.SERVICE resolves to the backends' addresses, not the service's
+
+_SUFFIX = f".{DOMAIN}"
+_ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
+# An SRV name is SERVICE or _PORT._PROTOCOL.SERVICE. The name between them, _PROTOCOL.SERVICE, has no records.
+_SRV_NAME = re.compile(r"(?:(?:_(?P<port>[0-9]{1,5})\.)?_(?P<protocol>tcp|udp)\.)?(?P<service>.*)", re.DOTALL)
+_SRV = struct.Struct(">HHH")  # priority, weight, port
+_BACKEND_LABEL = re.compile(r"[0-9a-f]+(-[0-9a-f]+){3,7}")  # what _backend_label returns
+_APEX = message.pack_name(DOMAIN)
+_SOA = _APEX + b"\x0ahostmaster" + _APEX + struct.pack(">5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S)
+
+
+class Client(NamedTuple):
+    """Everything about the sender of a query that the answer depends on."""
+
+    networks: tuple[NetworkId, ...]  # the client sees the names of these networks
+    # The client has only internal networks, so its queries are not relayed: they could leak data.
+    internal: bool = False
+    namespace: str = ""  # the Kubernetes namespace, if the client is a pod
+    search: tuple[str, ...] = ()  # search domains that the client tries before the bare name, as ".example"
+    project: str = ""  # the Compose project, if the client has one
+
+
+class ServiceNames(Protocol):
+    """The services that have names in the zone."""
+
+    def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
+        """Return a service's virtual IP addresses, or nothing if the network has no such service."""
+
+    def backends(self, network: NetworkId, name: str) -> Sequence[readiness.Backend]:
+        """Return an existing service's backends."""
+
+    def ports(self, network: NetworkId, name: str) -> Sequence[tuple[int, int, str]]:
+        """Return each port of an existing service, with the backends' port and the protocol."""
+
+    def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:
+        """Return whether an existing service belongs to other Compose projects than ``project``."""
+
+    def on(self, network: NetworkId) -> list[str]:
+        """Return the names of a network's services."""
+
+    def name_at(self, network: NetworkId, ip: bytes) -> str:
+        """Return the name of the service with this address, or ""."""
+
+
+@dataclass
+class Zone:
+    """Answers queries for the cluster's DNS names. It caches data, so replace it after every change."""
+
+    names: Names
+    endpoints: Mapping[EndpointId, Endpoint]
+    networks: Mapping[NetworkId, Network]
+    records: Mapping[str, Collection[bytes]]  # the addresses of each name added with `meshctl dns add`
+    reach: readiness.Reach
+    services: ServiceNames | None = None
+
+    def answer(self, name: str, kind: int, client: Client) -> Answer | None:
+        """Return the cluster's answer, or None if the query is to be relayed."""
+        if name == DOMAIN and kind == message.SOA:
+            return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
+        if name == DOMAIN or name.endswith(_SUFFIX):
+            # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
+            short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
+            code = NOERROR if self._exists(short, client) else NXDOMAIN
+            anybody = client._replace(project="")  # a full name means the same in every project
+            records = self._addresses(short, kind, anybody) if kind in _ADDRESS_BYTES else None
+            if kind == message.SRV:
+                records = self._srv_records(short, client)
+            return _answer(code, records or [], _APEX)
+        if kind == message.PTR and (pointers := self._ptr_records(name, client)) is not None:
+            return _answer(NOERROR if pointers else NXDOMAIN, pointers)
+        if kind in _ADDRESS_BYTES:
+            # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
+            # either type, musl would discard the other answer too.
+            records = self._addresses(name, kind, client)
+            for suffix in client.search:
+                if records is None and name.endswith(suffix):
+                    records = self._addresses(name[: -len(suffix)].removesuffix(_SUFFIX), kind, client)
+            if records is not None:
+                return _answer(NOERROR, records)
+        if client.internal:
+            known = self._cluster_addresses(name, client) is not None or name in self.records
+            return _answer(NOERROR if known else NXDOMAIN, [])
+        return None
+
+    def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
+        """Return the A or AAAA records (``kind``) of a name that is given without ".mesh.internal".
+
+        The result is empty if the name has only addresses of the other family, and None if it has no address.
+        """
+        ips = self._cluster_addresses(name, client)
+        if ips is None and not (ips := self.records.get(name)):
+            return None
+        return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES[kind]]
+
+    def _cluster_addresses(self, name: str, client: Client) -> Collection[bytes] | None:
+        """Return the addresses of the services or endpoints called ``name``, or None if there are none.
+
+        If the whole name matches nothing, it is tried as NAME.NETWORK.
+        """
+        found = self._lookup(name, client.networks, client)
+        if found is not None:
+            return found
+        for network in client.networks:
+            short = name.removesuffix(self._suffix(network))
+            if short != name and (more := self._lookup(short, (network,), client)) is not None:
+                found = [*(found or ()), *more]
+        return found
+
+    def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
+        """Look up one name: as a service or an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
+        having, holders = self.meaning(name, networks, client)
+        if having and self.services:
+            return [ip for network in having for ip in self.services.addresses(network, name)]
+        if holders:
+            best = readiness.replicas(holders, self.networks, self.reach)
+            return dict.fromkeys(ip for endpoint in best for ip in endpoint.ips) or None
+        return self._backend_addresses(name, networks)
+
+    def meaning(
+        self, name: str, networks: Collection[NetworkId], client: Client
+    ) -> Meaning[NetworkId, Endpoint]:
+        """Return the networks whose service a name stands for, or else the endpoints that it stands for."""
+        services = {
+            network: self.services.is_foreign(network, name, client.project)
+            for network in networks
+            if self.services and self.services.addresses(network, name)
+        }
+
+        def containers() -> Iterator[tuple[Endpoint, Labels]]:  # searched only if no service has priority
+            yield from ((each, each.labels) for each in self._named(name, networks, client.namespace))
+
+        return meaning(client.project, services, containers())
+
+    def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
+        """Return the addresses of all.SERVICE, or of the one backend that an SRV record's target names."""
+        services, (label, _, short) = self.services, name.partition(".")
+        every = name.startswith(BACKENDS_PREFIX)
+        if services is None or not (every or _BACKEND_LABEL.fullmatch(label)):
+            return None
+        having = [network for network in networks if services.addresses(network, short)]
+        backends = [each for network in having for each in services.backends(network, short)]
+        if every:
+            ips = [ip for each in backends for ip in each.ips]
+        else:
+            named = (each for each in backends if _backend_label(each.endpoint) == label)
+            ips = [ip for each in named for ip in each.ips or each.endpoint.ips]
+        return ips if ips or (every and having) else None
+
+    def _srv_records(self, name: str, client: Client) -> list[bytes] | None:
+        """Return an SRV record for each active backend and port, or None if the name does not exist."""
+        services, asked = self.services, _SRV_NAME.fullmatch(name)
+        if services is None or asked is None:
+            return None
+        records, exists = [], False
+        for network in client.networks:
+            suffix = self._suffix(network)
+            short = asked["service"].removesuffix(suffix)
+            if not services.addresses(network, short):
+                continue
+            ports = {
+                target
+                for port, target, protocol in services.ports(network, short)
+                if asked["protocol"] in (None, protocol) and asked["port"] in (None, str(port))
+            }
+            exists |= bool(ports)
+            if asked["protocol"] and not asked["port"]:
+                continue
+            for backend in (each.endpoint for each in services.backends(network, short) if each.active):
+                with suppress(ValueError):  # skip names that are invalid in DNS
+                    target = message.pack_name(f"{_backend_label(backend)}.{short}{suffix}{_SUFFIX}")
+                    records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]
+        return [message.pack_record(message.SRV, TTL_S, data) for data in records] if exists else None
+
+    def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[Endpoint]:
+        for candidate in pods.candidates(name, namespace):
+            if found := [id_ for network in networks for id_ in self.names.named(network, candidate)]:
+                return [self.endpoints[id_] for id_ in found if id_ in self.endpoints]
+        return []
+
+    def _exists(self, name: str, client: Client) -> bool:
+        """Return whether a name has records or subdomains, and so must not get NXDOMAIN (RFC 8020)."""
+        if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
+            return True
+        if name.startswith("_") and self._srv_records(name, client) is not None:
+            return True
+        return any(
+            self._suffix(network).endswith(f".{name}")
+            or self.names.is_parent(network, name)
+            or self.names.is_parent(network, name.removesuffix(self._suffix(network)))
+            for network in client.networks
+        )
+
+    @functools.cached_property
+    def _record_names(self) -> set[str]:
+        return {each for name in self.records for each in (name, *parents_of(name))}
+
+    def _suffix(self, network: NetworkId) -> str:
+        return f".{self.networks[network].name.lower()}"
+
+    def _ptr_records(self, name: str, client: Client) -> list[bytes] | None:
+        """Return a reverse name's PTR records, or None if its address is outside the client's networks."""
+        ip = message.reversed_address(name)
+        networks = [id_ for id_ in client.networks if ip and contains(self.networks[id_], ip)]
+        if ip is None or not networks:
+            return None
+        records = []
+        for network in networks:
+            found = [self.endpoints[id_].name for id_ in self.names.at(network, ip) if id_ in self.endpoints]
+            if self.services and (service := self.services.name_at(network, ip)):
+                found.append(service)
+            for short in found:
+                full = f"{short}.{self.networks[network].name}{_SUFFIX}"
+                with suppress(ValueError):  # skip endpoint names that are invalid in DNS, such as "a..b"
+                    records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
+        return records
+
+
+def _backend_label(endpoint: Endpoint) -> str:
+    """Return the DNS label of a backend, such as 10-1-0-2. Its name would not do: replicas may share it."""
+    return re.sub(r"[.:]", "-", ipaddress.ip_address(endpoint.ips[0]).exploded) if endpoint.ips else ""
+
+
+def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
+    """Build an answer. If ``records`` is empty, add an SOA record for negative caching (RFC 2308).
+
+    ``apex`` is the packed name of the DNS zone that the SOA record belongs to.
+    """
+    authority = b"" if records else message.pack_record(message.SOA, NEGATIVE_TTL_S, _SOA, apex)
+    return Answer(code, records, authority)
+
+
+_prefix = functools.lru_cache(4096)(ipaddress.ip_network)
+
+
+def contains(network: Network, ip: bytes) -> bool:
+    """Return whether a packed address lies in one of a network's subnets."""
+    address = ipaddress.ip_address(ip)
+    return any(address in _prefix(subnet.cidr) for subnet in network.subnets)

@@ -1,0 +1,110 @@
+"""Changes the name, aliases, labels, health or published ports of an existing endpoint."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+
+import msgspec
+import trio
+
+from meshd.core.plan.changes import ops
+from meshd.core.plan.publish import Publication, stored_form
+from meshd.core.plan.served import Served
+from meshd.errors import NotFound
+from meshd.features.endpoints import publish
+from meshd.features.endpoints.records import next_version, own_item
+from meshd.features.networks import networks
+from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.locks import Locks
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+
+async def record_namespace(
+    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, netns: str
+) -> None:
+    """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
+    await attachment(tables, writer, locks, endpoint_id, netns_path=netns)
+
+
+async def attachment(
+    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, **fields: object
+) -> None:
+    """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
+    if (before := tables.attachments.get(endpoint_id)) is None or _with_fields(before, fields) == before:
+        return
+    async with locks.endpoint_lock(endpoint_id):
+        item = tables.store.get(Kind.ATTACHMENT, endpoint_id)
+        if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
+            await writer.commit([next_version(tables, writer, item, _with_fields(item.body, fields))])
+
+
+def _with_fields(body: Attachment, fields: Mapping[str, object]) -> Attachment:
+    return msgspec.structs.replace(body, **fields)
+
+
+async def publish_ports(
+    cluster: Cluster, served: Served, endpoint_id: EndpointId, published: tuple[Publication, ...]
+) -> None:
+    """Replace a local endpoint's published ports, and wait until the firewall is updated.
+
+    Raises NotFound, BadRequest, Conflict naming the holder of a port, Unavailable on a disk error, or
+    KernelError. If the new ports cannot be published, the endpoint loses its old ones too.
+    """
+    texts, endpoint = tuple(map(str, published)), cluster.endpoints.get(endpoint_id)
+    if endpoint is not None and endpoint.published == texts:
+        return
+    await _amend(cluster, endpoint_id, published=())
+    if published and endpoint is not None:
+        network = networks.by_id(cluster, endpoint.network)
+        with publish.reserved(cluster, cluster.locks, served, published, endpoint_id):
+            await publish.check(cluster, network, published)
+            await _amend(cluster, endpoint_id, published=texts)
+    await cluster.reconciler.settled()
+    for op, error in cluster.reconciler.failures().items():
+        of_all = isinstance(op, ops.PutElement) and not op.device
+        if published and (of_all or isinstance(op, ops.SetFirewall)):
+            with trio.CancelScope(shield=True):
+                await _amend(cluster, endpoint_id, published=())
+            raise error
+
+
+async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequence[Publication]]) -> None:
+    """Replace the published ports of one container's endpoints in a single journal write.
+
+    This only moves ports between the endpoints. It does not check for conflicts, so it must not add any port.
+    Nothing changes if one of the endpoints is gone. Raises BadRequest (too many ports), Unavailable (disk).
+    """
+    async with AsyncExitStack() as locks:
+        for endpoint_id in sorted(ports):
+            await locks.enter_async_context(cluster.locks.endpoint_lock(endpoint_id))
+        changed = []
+        for endpoint_id, published in ports.items():
+            item = own_item(cluster, endpoint_id)
+            if item is None or not isinstance(item.body, Endpoint):
+                return
+            texts = tuple(map(str, stored_form(published)))
+            if texts != item.body.published:
+                changed.append((item, msgspec.structs.replace(item.body, published=texts)))
+        if changed:
+            await cluster.writer.commit(
+                [next_version(cluster, cluster.writer, item, body) for item, body in changed]
+            )
+    await cluster.reconciler.settled()
+
+
+async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[Endpoint], Endpoint]) -> None:
+    """Call ``change`` with a local endpoint's record, and commit the result if it is different.
+
+    Raises NotFound, or Unavailable on a disk error.
+    """
+    async with cluster.locks.endpoint_lock(endpoint_id):
+        item = own_item(cluster, endpoint_id)
+        if item is None or not isinstance(item.body, Endpoint):
+            raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
+        if (changed := change(item.body)) != item.body:
+            await cluster.writer.commit([next_version(cluster, cluster.writer, item, changed)])
+
+
+async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+    await update(cluster, endpoint_id, lambda endpoint: msgspec.structs.replace(endpoint, **fields))

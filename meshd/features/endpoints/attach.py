@@ -1,0 +1,339 @@
+"""Attaches a namespace to a network, on behalf of meshctl, a CNI runtime or Docker.
+
+An endpoint is identified by its namespace and interface name, so a repeated request returns the existing one.
+A new endpoint is reserved in memory, programmed into the kernel, written to disk and then returned. If a step
+fails, all steps are rolled back.
+
+The daemon never enters a container's namespace. The caller either moves the device there, or waits inside the
+namespace while the device is created in it.
+"""
+
+import errno
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import NamedTuple
+
+import structlog
+import trio
+
+from meshd.core.plan import lanroutes, names
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import Allocation, reuse_index, tombstone_index
+from meshd.core.state.attachments import namespace_and_ifname
+from meshd.core.state.networks import allowed
+from meshd.core.state.networks.lan import LAN_DRIVERS, is_routed, with_article
+from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
+from meshd.features.addresses import former, per_family, space
+from meshd.features.addresses.former import FormerAddresses
+from meshd.features.addresses.obtain import Recipient
+from meshd.features.endpoints import firstsync, hostaccess, inherited, lan, publish
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import release
+from meshd.features.endpoints.kernel_errors import delete_link, device_of, failures_of, with_explanation
+from meshd.features.endpoints.limits import check_ports
+from meshd.features.endpoints.reattach import matching_endpoint, renew_device
+from meshd.features.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
+from meshd.features.endpoints.request import Attached, CheckedRequest
+from meshd.features.networks import encryption, networks, twins
+from meshd.features.networks.removal import keep_if_in_use
+from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.locks import Locks
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.namespace import Namespace
+
+log = structlog.get_logger("meshd.attach")
+
+OTHER_MAC = "choose another MAC address, or omit --mac"
+
+
+async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
+    """Attach a namespace to a network, or return the existing endpoint if it matches the request.
+
+    Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
+    Unavailable (no free address, or a disk error) or KernelError. Nothing is left behind on failure.
+    """
+    cluster = ctx.cluster
+    request = wanted.request
+    if request.netns.boot_id not in ("", cluster.boot_id):
+        what = "netns.boot_id: the namespace belongs to another boot or host"
+        raise BadRequest(what, "send the request to the daemon on the namespace's host")
+    place = namespace_and_ifname(request.netns.cookie, request.ifname, wanted.owner)
+    async with cluster.locks.interface_lock(place):
+        await twins.wait_for_isolations(cluster, request.network)
+        network = networks.resolve(cluster, request.network)
+        await inherited.refresh(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
+        for there in cluster.attachments.at(cluster.boot_id, place):
+            if there in cluster.endpoints:
+                found = matching_endpoint(cluster, there, network, wanted)
+                return (
+                    await renew_device(cluster, ctx.adoption, found)
+                    if there in cluster.reconciler.orphans()
+                    else found
+                )
+        facts = networks.facts(network)
+        networks.check_takes_endpoints(cluster, cluster.alarms, facts)
+        await firstsync.wait(cluster, cluster.node, cluster.gossip, cluster.clock, network)
+        await encryption.check(cluster, facts)
+        check_ports(cluster, network.id, facts.name, facts.driver)
+        if wanted.allow and facts.driver not in allowed.DRIVERS:
+            what = f"allow: {with_article(facts.driver)} network like {facts.name} is not filtered by meshd"
+            raise BadRequest(what, "omit it")
+        try:
+            return await _create(ctx, network, wanted)
+        except BaseException:
+            if facts.host_access:
+                cluster.tasks.background(hostaccess.keep, ctx, network)
+            raise
+
+
+class _Reserved(NamedTuple):
+    """The resources reserved for a new endpoint."""
+
+    id: EndpointId
+    allocation: Allocation
+    mac: bytes
+    where: lan.ChosenParent | None  # the parent interface, on a macvlan or ipvlan network
+    warnings: tuple[str, ...]
+
+
+async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -> Attached:
+    """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
+    cluster = ctx.cluster
+    async with AsyncExitStack() as until_recorded:
+        reserved = await _reserve(ctx, network, wanted, until_recorded)
+        new, where = _build_records(cluster, cluster.clock, network, wanted, reserved), reserved.where
+        try:
+            await hostaccess.keep(ctx, network)
+            async with cluster.locks.endpoint_lock(new.id):
+                if item_of(cluster, new.id) is not None:
+                    # an earlier endpoint with the same id may have left its device behind
+                    await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
+                if where is None:
+                    await _program(cluster, new, wanted.request.netns.pid)
+                else:
+                    await lan.create(cluster, new, where, partial(_records, cluster, cluster.writer, new))
+        except BaseException:
+            if new.id not in cluster.endpoints:
+                cluster.usage.unreserve(new.id)
+            raise
+        kept = await keep_if_in_use(cluster, cluster.writer, cluster.node, network)
+        on_lan_with_host = where is not None and networks.facts(network).host_access
+        # Writing the endpoint's records causes further kernel changes in two cases: if the network was
+        # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
+        # --host-access.
+        if kept or on_lan_with_host:
+            await _check_programmed(cluster, ctx.former_addresses, new)
+        if wanted.caller:
+            cluster.locks.callers[new.id] = wanted.caller
+    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
+    return new
+
+
+async def _reserve(
+    ctx: EndpointContext, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
+) -> _Reserved:
+    """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
+    cluster = ctx.cluster
+    facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
+    id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster, cluster.entropy)
+    until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
+    until_recorded.enter_context(
+        publish.reserved(cluster, cluster.locks, ctx.address_ctx.served, wanted.published, id_)
+    )
+    warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
+    warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
+    ips, mac, where = layout.parse_requested(wanted.request.ips), wanted.mac, None
+    if mac is not None:
+        _check_mac(cluster, cluster.locks, network, mac)
+        cluster.locks.macs[network.id, mac] = id_
+        until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
+    to = Recipient(ctx.address_ctx, network, layout, id_)
+    if facts.driver in LAN_DRIVERS:
+        where = await until_recorded.enter_async_context(
+            lan.choose_parent(cluster, ctx.adoption, network, mac)
+        )
+        warnings += where.warnings
+    allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allocate, to)
+    if earlier is not None:
+        allotted, is_chosen = earlier.allocation, earlier.named
+    elif not ips and (recovered := await former.recover(to, wanted.requester.formers, allot)):
+        allotted, is_chosen = recovered, True
+    else:
+        allotted, is_chosen = await allot(ips), bool(ips)
+    if is_chosen and (former_id := _former_id(cluster, network, allotted)) is not None:
+        until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
+        cluster.usage.transfer_reservation(id_, former_id)
+        id_ = former_id
+    return _Reserved(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
+
+
+def _check_mac(tables: Tables, locks: Locks, network: Item, mac: bytes) -> None:
+    """Raise Conflict if the MAC is already in use on the network."""
+    what = f"mac: {text_mac(mac)} is"
+    if mac == names.gateway_mac(network.id):
+        raise Conflict(f"{what} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
+    for id_ in tables.endpoints.on(network.id):
+        other = tables.endpoints[id_]
+        if other.mac == mac:
+            whose = f"used by endpoint {other.name} on {tables.host_name(other.host)}"
+            raise InUse(f"{what} {whose}", OTHER_MAC, [id_])
+    if (attaching := locks.macs.get((network.id, mac))) is not None:
+        raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
+
+
+def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointId | None:
+    """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
+
+    An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
+    This matters because other containers cache the MAC in their neighbour tables for up to a minute.
+    """
+    kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
+    where, index = tombstone_index(network.id, reuse_index(allotted))
+    ids = tables.usage.of(where).former.get(index, ())
+    found = [item for id_ in ids if (item := tables.store.get(kind, id_)) is not None]
+    last = max(found, key=lambda item: item.version, default=None)
+    if last is None or has_device(tables, last.id):
+        return None
+    # If an endpoint's record was rebuilt from the kernel (adopt.py), its id encodes its MAC. Do not reuse
+    # such an id while a container still has that MAC.
+    adopted = names.mac_in_id(last.id)
+    if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
+        return None
+    return last.id
+
+
+def _build_records(
+    tables: Tables, clock: Clock, network: Item, wanted: CheckedRequest, reserved: _Reserved
+) -> Attached:
+    request, id_, where = wanted.request, reserved.id, reserved.where
+    endpoint = Endpoint(
+        network=network.id,
+        host=tables.me,
+        name=request.name or f"ep-{text_id(id_)[: names.NAME_HEX]}",
+        index=reserved.allocation.index,
+        ips=reserved.allocation.ips,
+        mac=reserved.mac,
+        ifname=request.ifname,
+        aliases=tuple(dict.fromkeys(request.aliases)),
+        published=tuple(map(str, wanted.published)),
+        created_ms=clock.wall_ms(),
+        apart=reserved.allocation.apart,
+        labels=wanted.labels,
+        labels_pending=wanted.labels_pending,
+        pod_uid=wanted.pod_uid,
+    )
+    attachment = Attachment(
+        boot_id=tables.boot_id,
+        netns_cookie=request.netns.cookie,
+        netns_path=request.netns.path,
+        ifname=request.ifname,
+        host_if=names.container_device(id_) if where else names.veth(id_),
+        peer_if=names.container_device(id_) if where else names.peer(id_),
+        owner=wanted.owner,
+        parent=where.parent.name if where else "",
+        parent_index=where.parent.index if where else 0,
+        allow=wanted.allow,
+        cluster_search=request.cluster_search,
+        container=wanted.requester.container,
+        pod_labels=wanted.pod_labels,
+    )
+    facts, warnings = networks.facts(network), reserved.warnings
+    if where is not None:
+        endpoint = inherited.with_parent_values(endpoint, facts, where.parent)
+        if is_routed(facts):
+            warnings += tuple(lanroutes.advice(where.parent.name, endpoint.next_hops, endpoint.ips))
+    return Attached(id_, endpoint, attachment, network, warnings=warnings)
+
+
+async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
+    """Create the veth pair and the endpoint's other kernel objects, then write its records.
+
+    The attach fails if the kernel rejects any object, because the endpoint would have no connectivity. If
+    ``pid`` is not 0, the veth's container end is created directly in the namespace of that process.
+    """
+    attachment = new.attachment
+    name = attachment.ifname if pid else attachment.peer_if
+    peer = PeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
+    for tried in (False, True):
+        try:
+            async with cluster.reconciler.attaching(new.id, new.endpoint, attachment, peer):
+                if (
+                    trouble := encryption.tunnel_error(cluster.reconciler, networks.facts(new.network))
+                ) is not None:
+                    raise trouble  # first, because it explains why the kernel may have refused the rest
+                for op, error in failures_of(cluster.reconciler, new.network, attachment):
+                    if pid and device_of(op) == attachment.host_if:
+                        raise _veth_peer_error(new, peer, error)
+                    raise await with_explanation(cluster, new.network, op, error)
+                await cluster.writer.commit(_records(cluster, cluster.writer, new))
+                return
+        except _NameTaken:
+            if tried or not await clear_strays(cluster, cluster.reconciler, cluster.kernel, pid, peer.peer):
+                raise
+
+
+class _NameTaken(Conflict):
+    """The caller's namespace already has an interface with the requested name."""
+
+
+def _veth_peer_error(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
+    """Translate a failure to create the veth's container end into an error that the caller can act on."""
+    # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
+    # the container. Otherwise it is that of the veth's host end.
+    if error.errno == errno.EEXIST and not error.hint:
+        where = new.attachment.netns_path or "the namespace"
+        return _NameTaken(f"{where} already has an interface {peer.peer}", "use another ifname")
+    if error.errno == errno.ESRCH:
+        what = f"netns.pid: there is no process {peer.pid} here"
+        return BadRequest(what, "the process must keep running until the request is answered")
+    return error
+
+
+async def clear_strays(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, pid: int, ifname: str
+) -> bool:
+    """Delete the interface ``ifname`` in the namespace of ``pid`` if a crash during an attach left it there.
+
+    Returns whether anything was deleted. The caller retries its attach at once, whereas the reconciler of a
+    host without peers would delete the leftover only after a minute. Raises KernelError.
+    """
+    ends = await reconciler.in_kernel_thread(kernel.ends_at, pid, ifname, tables.mark)
+    strays = [name for name in ends if not tables.attachments.has_device(name)]
+    for name in strays:
+        log.info("deleted a link left by an interrupted attach", link=name)
+        await delete_link(reconciler, kernel, name)
+    return bool(strays)
+
+
+async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses, new: Attached) -> None:
+    """Wait for the kernel changes that follow from the endpoint's records.
+
+    If the kernel rejects any of them, removes the endpoint and raises KernelError.
+    """
+    await cluster.reconciler.settled()
+    for op, error in failures_of(cluster.reconciler, new.network, new.attachment):
+        with trio.CancelScope(shield=True):
+            await release(cluster, former_addresses, [new.id])
+            await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
+            raise await with_explanation(cluster, new.network, op, error)
+
+
+def _records(tables: Tables, writer: RecordWriter, new: Attached) -> list[Item]:
+    """Build the records of a new endpoint.
+
+    Raises Conflict if, since the attach began, the network was removed or another host attached an endpoint
+    with the same address.
+    """
+    network = tables.store.get(new.network.kind, new.network.id)
+    if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
+        raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
+    if (there := item_of(tables, new.id)) is not None and not there.dead:
+        where = tables.host_name(tables.endpoints[new.id].host)
+        raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
+    endpoint = first_item(tables, writer, new.id, new.endpoint, local=networks.is_local(new.network))
+    return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

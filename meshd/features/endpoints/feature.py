@@ -1,0 +1,145 @@
+"""Endpoints: their API routes, and the jobs that release, adopt and update them."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from meshd.alarms import Alarm
+from meshd.config import UNDERLAY_CHECK_S
+from meshd.core.node.sync_status import ROLLED_BACK
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.store import Change
+from meshd.features.addresses.context import AddressContext
+from meshd.features.addresses.former import FormerAddresses
+from meshd.features.base import Feature
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints import hostaccess, inherited, reserved, staleflows, views
+from meshd.features.endpoints.abandoned import Abandoned
+from meshd.features.endpoints.adopt import adopt, adoption_pending
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption_alarms import report_deleted_devices
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.limits import NeighbourWatch
+from meshd.features.endpoints.orphans import PARENT_GONE, Orphans
+from meshd.features.endpoints.propagation import Propagation
+from meshd.features.endpoints.routes import ROUTES
+from meshd.features.endpoints.shadowed import SHADOWED, shadowed_sockets_alarm
+from meshd.features.endpoints.voided import Voided
+from meshd.features.networks.removal import on_endpoint_gone
+from meshd.messages import RowsAsk, RowsTold
+from meshd.model import Endpoint, Kind, Network, NetworkId
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.reports import DevicesCutOff
+from meshd.system.agent.tables import Tables
+
+
+class EndpointsFeature(Feature):
+    """Attaches and detaches this host's endpoints."""
+
+    routes = ROUTES
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        address_ctx: AddressContext,
+        former_addresses: FormerAddresses,
+        resolver: Resolver,
+    ) -> None:
+        self.cluster = cluster
+        self.tables: Tables = cluster
+        self.resolver = resolver
+        self.adoption = Adoption()
+        self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
+        self.propagation = Propagation(cluster)
+        self.voided = Voided(cluster)
+        self.stale_flows = staleflows.StaleFlows(
+            cluster, cluster.reconciler, cluster.kernel, cluster.tasks, address_ctx.served
+        )
+        self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Release, adopt and update endpoints."""
+        cluster, adoption, propagation = self.cluster, self.adoption, self.propagation
+        abandoned, orphans = Abandoned(self.ctx), Orphans(self.ctx)
+
+        def alarm_raised(alarm: Alarm) -> None:
+            adoption.lost_state |= alarm.kind is ROLLED_BACK
+
+        def network_changed(change: Change) -> None:
+            if any(
+                isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)
+            ):
+                cluster.tasks.background(hostaccess.follow, self.ctx, change.key.id)
+
+        def endpoint_changed(change: Change) -> None:
+            self.stale_flows.changed(change)
+            if change.body is None and isinstance(change.former, Endpoint):
+                cluster.tasks.background(_endpoint_gone, self.ctx, change.former.network)
+
+        async def check_orphans() -> None:
+            cluster.alarms.update(PARENT_GONE, await orphans.check())
+
+        async def check_sockets() -> None:
+            cluster.alarms.update(
+                SHADOWED, await shadowed_sockets_alarm(cluster, cluster.reconciler, cluster.kernel)
+            )
+
+        async def recover() -> None:
+            # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
+            # adoption would treat those records as lost.
+            await self.voided.revive()
+            await adopt(self.ctx)
+
+        yield Hooks(
+            on_record={
+                Kind.NETWORK: network_changed,
+                Kind.LOCAL_NETWORK: network_changed,
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+            },
+            on_event={
+                Alarm: alarm_raised,
+                DevicesCutOff: lambda event: report_deleted_devices(cluster.alarms, adoption, event.devices),
+            },
+            on_message={
+                RowsAsk: cluster.tasks.in_background(propagation.handle_request),
+                RowsTold: propagation.handle_ack,
+            },
+            blocks_deletions=[lambda: bool(self.voided.records) or adoption_pending(cluster, adoption)],
+            jobs=[
+                Job(
+                    lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now())),
+                    polls=lambda: cluster.reconciler.missing(),
+                ),
+                Job(abandoned.release, polls=lambda: abandoned.is_waiting),
+                Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
+                Job(check_orphans, polls=lambda: cluster.reconciler.orphans()),
+                Job(partial(inherited.refresh_all, cluster)),
+                Job(
+                    lambda: reserved.expire(cluster, adoption, cluster.clock.now()),
+                    polls=lambda: cluster.locks.reserved,
+                ),
+                Job(recover, needs_sync=True),
+                Job(cluster.writer.collect_tombstones),
+                Job(
+                    NeighbourWatch(cluster, cluster.reconciler, cluster.kernel, cluster.alarms).check,
+                    every_s=UNDERLAY_CHECK_S,
+                ),
+                Job(check_sockets, every_s=UNDERLAY_CHECK_S),
+                Job(partial(hostaccess.keep_all, self.ctx)),
+            ],
+        )
+
+
+async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
+    """Clean up a network after one of its endpoints was deleted.
+
+    If the network has no endpoints left, this finishes its pending removal. If it has no local containers
+    left, this releases this host's --host-access endpoint, except on a Kubernetes network.
+    """
+    cluster = ctx.cluster
+    await on_endpoint_gone(cluster, cluster.writer, cluster.node, network)
+    item = cluster.store.get(Kind.NETWORK, network)
+    if item is not None and not item.dead:
+        cluster.tasks.background(hostaccess.keep, ctx, item)

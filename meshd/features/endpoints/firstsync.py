@@ -1,0 +1,56 @@
+"""Holds an attach back until this host has its cluster's records, so that the network's policy applies to it.
+
+Records arrive in any order. A host that knows a network may still lack that network's isolations.
+"""
+
+import math
+
+import trio
+
+from meshd.core.node import Node
+from meshd.core.swim.members import State
+from meshd.errors import Unavailable
+from meshd.features.networks import networks, peer_waits
+from meshd.model import Item
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.tables import Tables
+
+FIRST_SYNC_S = 20.0  # less than the 30 s for which Docker waits for a driver
+AFTER_REBOOT_S = 10.0
+STEP_S = 0.02
+
+
+async def wait(tables: Tables, node: Node, gossip: Gossip, clock: Clock, network: Item) -> None:
+    """Wait until this host may attach an endpoint to ``network``.
+
+    Raises Unavailable if this host is new and cannot get the cluster's records. A rebooted host waits
+    only for hosts that answer, because it must be able to start its containers while the others are off.
+    """
+    if networks.is_local(network):
+        return
+    if not node.freshness.incomplete:
+        await _after_reboot(node, gossip, clock)
+    elif networks.facts(network).creator != tables.me:
+        await _first_sync(node, networks.facts(network).name)
+
+
+async def _first_sync(node: Node, network: str) -> None:
+    with trio.move_on_after(FIRST_SYNC_S):
+        # The node syncs by itself: when it meets a peer, and again while their digests differ.
+        while node.freshness.incomplete and any(each.state != State.FAILED for each in node.others()):  # noqa: ASYNC110
+            await trio.sleep(STEP_S)
+    if node.freshness.incomplete and node.others():
+        raise Unavailable(
+            "this host has not received all of the cluster's records yet, so it may lack the policy of "
+            f"{network}; nothing was attached",
+            "try again; if that fails, meshctl doctor shows why it cannot sync with the other hosts",
+        )
+
+
+async def _after_reboot(node: Node, gossip: Gossip, clock: Clock) -> None:
+    with trio.move_on_after(AFTER_REBOOT_S):
+        while node.agreed_at == -math.inf:
+            awaited = await peer_waits.awaited_for_freshness(node, gossip, clock)
+            if node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
+                return

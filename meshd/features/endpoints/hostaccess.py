@@ -1,0 +1,207 @@
+"""Manages the endpoint that connects the host itself to a --host-access or --kubernetes network.
+
+This endpoint has an address and a MAC like any other, and its own device (plan/desired.py). On an overlay the
+device is a veth pair. On a macvlan or ipvlan network it is a macvlan or ipvlan device, because the kernel
+does not let a parent interface reach its children.
+
+The host's endpoint exists as long as a local container is on the network: the first attach creates it, and
+the last detach releases it. If either is interrupted, a periodic job catches up.
+
+On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
+NodePorts must reach pods from nodes that run none. It outlasts reboots too, as policies may name its address.
+"""
+
+import re
+
+import msgspec
+
+from meshd.core.plan import names
+from meshd.core.plan.host.parents import Parent
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import Allocation
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.errors import MeshdError
+from meshd.features.addresses import per_family
+from meshd.features.addresses.obtain import Recipient
+from meshd.features.endpoints import inherited, lan
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import release
+from meshd.features.endpoints.records import first_item, fresh_endpoint_id, item_of, next_version
+from meshd.features.networks import encryption, networks
+from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.locks import Locks
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+_UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
+
+
+async def keep(ctx: EndpointContext, network: Item) -> None:
+    """Create or release this host's --host-access endpoint on a network, as needed.
+
+    Raises Unavailable if there is no free address, or on a disk error.
+    """
+    cluster = ctx.cluster
+    if not networks.facts(network).host_access:
+        return
+    async with cluster.locks.host_access_lock(network.id):
+        mine, others = _local_endpoint(cluster, cluster.locks, network.id)
+        permanent = _is_permanent(cluster, network.id)
+        if mine is None and not cluster.alarms.allocation_stopped:
+            if others:
+                await _create(ctx, network)
+            elif permanent and not _may_be_adopted(cluster, ctx.adoption, network.id):
+                await encryption.check(cluster, networks.facts(network))
+                await _create(ctx, network)
+        elif mine is not None and not others and not permanent:
+            await release(cluster, ctx.former_addresses, [mine])
+            if networks.facts(network).driver in LAN_DRIVERS:
+                await cluster.reconciler.settled()
+                await lan.delete_unused_vlans(cluster, ctx.adoption)
+        elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
+            await _rename(cluster, cluster.writer, network, mine)
+
+
+async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
+    """Create or release this host's --host-access endpoint after a network's record has changed."""
+    cluster = ctx.cluster
+    if network_id in cluster.networks:
+        await keep(ctx, networks.by_id(cluster, network_id))
+        return
+    async with cluster.locks.host_access_lock(network_id):
+        item = cluster.store.get(Kind.NETWORK, network_id)
+        mine, others = _local_endpoint(cluster, cluster.locks, network_id)
+        if item is not None and item.dead and mine is not None and not others:
+            await release(cluster, ctx.former_addresses, [mine])
+
+
+async def keep_all(ctx: EndpointContext) -> None:
+    """Create or release this host's --host-access endpoint on every network, as needed.
+
+    If that fails for a network, the others are still handled, and the first error is then raised.
+    """
+    cluster = ctx.cluster
+    refused: list[MeshdError] = []
+    with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
+    removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
+    for network_id in (*with_access, *removed):
+        try:
+            await follow(ctx, network_id)
+        except MeshdError as error:
+            refused.append(error)
+    if refused:
+        raise refused[0]
+
+
+async def resume_after_boot(tables: Tables, writer: RecordWriter) -> None:
+    """Carry this host's endpoints on Kubernetes networks over from an earlier boot. Call once at start.
+
+    The reconciler then creates their devices again. Raises Unavailable on a disk error.
+    """
+    for id_ in [*tables.attachments.host_access()]:
+        endpoint, attachment = tables.endpoints.get(id_), tables.attachments[id_]
+        if endpoint and attachment.boot_id != tables.boot_id and _is_permanent(tables, endpoint.network):
+            endpoint = msgspec.structs.replace(endpoint, name=own_name(tables))
+            await _rewrite(
+                tables, writer, id_, endpoint, msgspec.structs.replace(attachment, boot_id=tables.boot_id)
+            )
+
+
+def left_to_drain(tables: Tables) -> int:
+    """Count the local endpoints that must be detached before this host is drained.
+
+    Endpoints that connect the host itself to a Kubernetes network do not count.
+    """
+    own = (tables.endpoints[id_] for id_ in tables.attachments.host_access() if id_ in tables.endpoints)
+    return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
+
+
+def _is_permanent(tables: Tables, network_id: NetworkId) -> bool:
+    """Return whether this host keeps its --host-access endpoint on a network even without containers."""
+    network = tables.networks.get(network_id)
+    return network is not None and is_kubernetes(network) and not network.removing
+
+
+def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId) -> bool:
+    """Return whether the kernel may have a --host-access device whose records were lost (adopt.py)."""
+    return (
+        not cluster.ready
+        or any(each.network == network_id for each in adoption.waiting.values())
+        or any(id_ not in cluster.attachments for id_ in cluster.endpoints.at(network_id, cluster.me))
+    )
+
+
+async def _rename(tables: Tables, writer: RecordWriter, network: Item, id_: EndpointId) -> None:
+    """Write the current name of the --host-access device to records that an earlier version created.
+
+    The reconciler then renames the device.
+    """
+    name = _device(network)
+    endpoint = msgspec.structs.replace(tables.endpoints[id_], ifname=name)
+    attachment = msgspec.structs.replace(tables.attachments[id_], ifname=name, peer_if=name)
+    await _rewrite(tables, writer, id_, endpoint, attachment)
+
+
+async def _rewrite(
+    tables: Tables, writer: RecordWriter, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
+) -> None:
+    records = (item_of(tables, id_), endpoint), (tables.store.get(Kind.ATTACHMENT, id_), attachment)
+    await writer.commit(
+        [next_version(tables, writer, item, body) for item, body in records if item and item.body != body]
+    )
+
+
+def _local_endpoint(tables: Tables, locks: Locks, network_id: bytes) -> tuple[EndpointId | None, bool]:
+    """Return this host's --host-access endpoint on a network, or None, and a flag.
+
+    The flag is true if another local endpoint of the network exists or is being attached.
+    """
+    here = tables.endpoints.at(network_id, tables.me)
+    mine = next(iter(here & tables.attachments.host_access()), None)
+    others = any(id_ != mine and id_ in tables.attachments for id_ in here)
+    return mine, others or locks.is_attaching(network_id)
+
+
+def own_name(tables: Tables) -> str:
+    """Return the name that this host's --host-access endpoints get, which is based on the host's name."""
+    return _UNFIT.sub("-", tables.bare_name(tables.me))
+
+
+def _device(network: Item) -> str:
+    on_the_lan = networks.facts(network).driver in LAN_DRIVERS
+    return names.shim(network.id) if on_the_lan else names.host(network.id)
+
+
+async def _create(ctx: EndpointContext, network: Item) -> None:
+    """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
+    to = Recipient(
+        ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster, ctx.cluster.entropy)
+    )
+    if networks.facts(network).driver not in LAN_DRIVERS:
+        await _write(to, await per_family.allocate(to))
+        return
+    async with lan.choose_parent(ctx.cluster, ctx.adoption, network, None) as where:
+        await _write(to, await lan.claim(to, (), where.parent), where.parent)
+
+
+async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = None) -> None:
+    cluster, network, id_ = to.cluster, to.network, to.endpoint
+    name, now, mac = _device(network), cluster.clock.wall_ms(), names.endpoint_mac(id_)
+    host = own_name(cluster)
+    endpoint = Endpoint(
+        network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
+    )
+    attachment = Attachment(cluster.boot_id, HOST_NETNS, "", name, host_if=names.veth(id_), peer_if=name)
+    if parent is not None:
+        endpoint = inherited.with_parent_values(endpoint, networks.facts(network), parent)
+        attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
+    item = first_item(cluster, cluster.writer, id_, endpoint, local=False)
+    try:
+        await cluster.writer.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
+    except BaseException:
+        if id_ not in cluster.endpoints:
+            cluster.usage.unreserve(id_)
+        raise

@@ -1,0 +1,91 @@
+"""Handles a repeated attach, which returns the existing endpoint if it matches the request.
+
+If the endpoint's device was deleted together with its parent interface, it is recreated.
+"""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.core.state.addresses.layout import Layout
+from meshd.errors import Conflict, InUse
+from meshd.features.endpoints import inherited, lan
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.records import next_version, own_item
+from meshd.features.endpoints.request import Attached, CheckedRequest
+from meshd.features.networks import networks
+from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.eventlog import endpoint_fields
+from meshd.system.agent.tables import Tables
+
+
+def matching_endpoint(tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
+    """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
+    endpoint, attachment, request = tables.endpoints[there], tables.attachments[there], wanted.request
+    here = f"{request.ifname} of this namespace is"
+    if wanted.owner and attachment.owner != wanted.owner:
+        whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
+        raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
+    if endpoint.network != network.id:
+        other = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
+        what = f"{here} endpoint {endpoint.name} of network {other}"
+        raise InUse(what, "use another --ifname, or detach it", [there])
+    ips = Layout.of(network).parse_requested(request.ips)
+    asked = {
+        "name": (request.name, endpoint.name),
+        "mac": (text_mac(wanted.mac) if wanted.mac else "", text_mac(endpoint.mac)),
+        "ip": ("" if {*ips} <= {*endpoint.ips} else _join_addresses(ips), _join_addresses(endpoint.ips)),
+        "alias": (_join_sorted(request.aliases), _join_sorted(endpoint.aliases)),
+        "publish": (_join_sorted(map(str, wanted.published)), _join_sorted(endpoint.published)),
+        "allow": (_join_sorted(wanted.allow), _join_sorted(attachment.allow) or "nothing"),
+        # Labels are not compared if a container runtime asks: the endpoint may have been created by an
+        # earlier version of meshd, which ignored labels.
+        "label": (
+            "" if wanted.owner else _join_sorted(wanted.labels),
+            _join_sorted(endpoint.labels) or "not set",
+        ),
+    }
+    differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]
+    if differing:
+        what = f"{here} already attached to network {request.network}: {'; '.join(differing)}"
+        raise InUse(what, "detach it first to change these settings", [there])
+    return Attached(there, endpoint, attachment, network, created=False)
+
+
+def _join_addresses(ips: Iterable[bytes]) -> str:
+    return ", ".join(map(text_ip, ips))
+
+
+def _join_sorted(words: Iterable[str]) -> str:
+    return ", ".join(sorted(set(words)))
+
+
+async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) -> Attached:
+    """Recreate an endpoint's device that was deleted with its parent interface (plan/host/orphans.py).
+
+    The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
+    """
+    id_, network, endpoint = found.id, found.network, found.endpoint
+    async with cluster.locks.endpoint_lock(id_), lan.choose_parent(cluster, adoption, network, None) as where:
+        attachment = msgspec.structs.replace(
+            found.attachment, parent=where.parent.name, parent_index=where.parent.index
+        )
+        before, item = cluster.store.get(Kind.ATTACHMENT, id_), own_item(cluster, id_)
+        if before is None or item is None:
+            raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
+        current = cluster.endpoints[id_]
+        endpoint = inherited.with_parent_values(current, networks.facts(network), where.parent)
+        changes: list[tuple[Item, Body]] = [(before, attachment)]
+        if endpoint != current:
+            changes.append((item, endpoint))
+        found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
+        await lan.create(
+            cluster,
+            found,
+            where,
+            lambda: [next_version(cluster, cluster.writer, *change) for change in changes],
+        )
+    await cluster.reconciler.settled()
+    cluster.events.publish("endpoint-up", **endpoint_fields(cluster, id_, endpoint))
+    return found

@@ -1,0 +1,97 @@
+"""Releases the endpoint of a dead container when a request needs its published port, address or MAC.
+
+The request usually comes from the same service, restarted after being killed. Without such a request, a
+periodic job releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created,
+the request waits for that attach, because the process that began it may be dead too.
+"""
+
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+from meshd import shell
+from meshd.core.state.addresses.allocation import Full
+from meshd.core.swim.members import State
+from meshd.errors import InUse
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import release_vanished
+from meshd.model import HOST_NETNS, EndpointId
+from meshd.system.agent.locks import Locks
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.kernel.namespace import Namespace
+
+T = TypeVar("T")
+
+
+async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Call ``attempt``. If it conflicts with endpoints of dead containers, release them and retry.
+
+    Raises as ``attempt`` does.
+    """
+    cluster = ctx.cluster
+    while True:
+        try:
+            return await attempt()
+        except (InUse, Full) as error:
+            if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
+                continue
+            holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
+            ended = await with_dead_container(
+                cluster, cluster.reconciler, cluster.kernel, cluster.locks, holders
+            )
+            if not ended or (isinstance(error, InUse) and ended != holders):
+                if isinstance(error, InUse):
+                    error.hint += _forget_hint(cluster, holders)
+                raise
+            await release_vanished(ctx, sorted(ended))
+            if ended & cluster.attachments.keys():
+                raise
+
+
+def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
+    """Return advice to forget the host of a conflicting endpoint if that host has failed, otherwise ""."""
+    for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
+        member = tables.members.get(host)
+        if member is not None and member.state == State.FAILED:
+            name = member.facts.name
+            return f"; its host {name} has failed; if that host is permanently off: {shell.forget(name)}"
+    return ""
+
+
+async def with_dead_container(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks, holders: Iterable[EndpointId]
+) -> set[EndpointId]:
+    """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
+    there = {
+        id_: attachment
+        for id_ in holders
+        if (attachment := tables.attachments.get(id_)) is not None and attachment.netns_cookie != HOST_NETNS
+    }
+    if not there:
+        return set()
+    ask = reconciler.in_kernel_thread
+    ended = await ask(kernel.ended, {each.host_if: each.parent_index for each in there.values()})
+    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_abandoned(locks, id_)}
+    here = await ask(kernel.links_exist, [*waiting]) if waiting else ()
+    never_taken = {waiting[name] for name in here}
+    return never_taken | {id_ for id_, each in there.items() if each.host_if in ended}
+
+
+def _is_abandoned(locks: Locks, endpoint: EndpointId) -> bool:
+    """Return whether nobody is still going to move the endpoint's device into a container.
+
+    That is so if the container runtime has finished with the endpoint, or the attaching process has exited.
+    """
+    caller = locks.callers.get(endpoint)
+    return endpoint in locks.left or (caller is not None and not _process_exists(caller))
+
+
+def _process_exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        pass  # the process exists, but belongs to another user
+    return True

@@ -1,0 +1,93 @@
+"""Turns an endpoint's interface settings (PlumbShape) into netlink messages for `meshctl attach`."""
+
+import ipaddress
+import socket
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from meshd.features.endpoints.interface import PlumbShape
+from meshd.system.kernel.devices import inside
+
+FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+METRIC_MAX = 2**32 - 1
+U32 = Annotated[int, msgspec.Meta(ge=0, le=METRIC_MAX)]
+
+
+class DefaultRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A default route in a namespace's main routing table. ``version`` is the IP version."""
+
+    version: Literal[4, 6]
+    ifindex: U32
+    metric: U32
+
+
+class NamespaceState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The present state of an endpoint's namespace.
+
+    ``moved`` is true if the endpoint's link is already there under its final name. ``interfaces`` maps each
+    interface's name to its ifindex.
+    """
+
+    moved: bool
+    interfaces: dict[str, U32]
+    default_routes: list[DefaultRoute]
+
+
+class StepShape(msgspec.Struct, frozen=True):
+    """One step by which meshctl configures an interface.
+
+    ``kind`` and ``data`` are internal, and may change with any version.
+    """
+
+    kind: str
+    data: str
+
+
+def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
+    """Return the steps that configure an interface in a namespace that is in ``state``."""
+    index = state.interfaces.get(plumb.ifname, -1)
+    defaults = tuple(
+        inside.Default(FAMILIES[each.version], each.ifindex, b"", each.metric)
+        for each in state.default_routes
+    )
+    holders = {
+        ipaddress.ip_address(way.rules[0].source).packed: state.interfaces.get(way.ifname, 0)
+        for way in plumb.ways
+    }
+    seen = inside.ContainerState(index, b"", False, frozenset(), defaults, holders)
+    routes = list(_missing_routes(plumb, seen))
+    addresses = map(ipaddress.ip_interface, filter(None, [*plumb.addresses, plumb.link_local]))
+    packed = [(each.ip.packed, each.network.prefixlen) for each in addresses]
+    steps = [
+        *([inside.set_mtu(plumb.ifname, plumb.mtu)] if state.moved else []),
+        *inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved),
+        *inside.source_routing_steps(plumb.ifname, plumb.ways, routes, seen),
+    ]
+    # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
+    records = (step.record() for step in steps if step.message or step.optional)
+    return [StepShape(kind.decode(), data.hex()) for kind, data in records]
+
+
+def steps_from_json(plumb: object, state: object) -> Any:
+    """Return the steps that configure an interface, with arguments and result as decoded JSON.
+
+    meshctl calls this function directly if the daemon is too old to return the steps through its API.
+    """
+    steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
+    return msgspec.to_builtins(steps)
+
+
+def _missing_routes(plumb: PlumbShape, seen: inside.ContainerState) -> Iterator[inside.Route]:
+    """Yield an interface's routes, without the default routes that it already has.
+
+    The network that was attached first provides the default route. Each later network's default route gets a
+    higher metric, so it takes over automatically when the earlier networks are detached.
+    """
+    for route in (inside.parse_route(each.dst, each.via) for each in plumb.routes):
+        others = [each for each in seen.defaults if each.family == FAMILIES[route.dst.version]]
+        if route.dst.prefixlen or not others:
+            yield route
+        elif all(each.ifindex != seen.ifindex for each in others):
+            yield route._replace(metric=min(max(each.metric for each in others) + 1, METRIC_MAX))

@@ -1,0 +1,56 @@
+"""Connects the feeds to the daemon, and reports host names that several services claim."""
+
+import os
+from collections.abc import Iterator
+
+from meshd.alarms import Alarm, AlarmKind
+from meshd.features.base import Feature
+from meshd.features.dns.server import Resolver
+from meshd.features.feeds.documents import Documents
+from meshd.features.feeds.guard import Guard
+from meshd.features.feeds.listener import Listener
+from meshd.features.feeds.traefik import HostNames
+from meshd.features.hosts.reload import Reloaded
+from meshd.features.services.table import ServiceTable
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+
+CONTESTED = AlarmKind("https-conflict", check="services")
+
+
+class FeedsFeature(Feature):
+    """Serves routes to Traefik and targets to Prometheus."""
+
+    def __init__(self, cluster: Cluster, service_table: ServiceTable, resolver: Resolver) -> None:
+        self.cluster = cluster
+        self.service_table = service_table
+        self.resolver = resolver
+        self.host_names = HostNames(service_table)
+        self.documents = Documents(cluster, resolver, service_table, self.host_names)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Run the listener, and report host names that several services claim."""
+        cluster, table, guard = self.cluster, self.service_table, Guard(os.geteuid())
+        listener = Listener(cluster, self.resolver, self.documents, guard)
+
+        def conflict() -> Alarm | None:
+            for name, *ids in self.host_names.conflicts(cluster.networks):
+                owner, other = (
+                    f"{cluster.networks.display_name(table[i].network)}/{table[i].name}" for i in ids
+                )
+                return CONTESTED(
+                    f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}",
+                    "remove the name from one service's label, or run: "
+                    "meshctl service update SERVICE --no-https",
+                )
+            return None
+
+        def check_host_names() -> None:
+            cluster.alarms.update(CONTESTED, conflict())
+
+        yield Hooks(
+            on_event={Reloaded: lambda _: listener.settings_changed()},
+            tasks=[listener.run],
+            jobs=[Job(check_host_names)],
+            rulesets=[guard],
+        )

@@ -1,0 +1,231 @@
+"""Membership: this host's address, keys and admission, and the departure of other hosts."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from meshd.core import node
+from meshd.core.plan.served import Served
+from meshd.core.state.store import Change
+from meshd.core.swim import events as swim
+from meshd.features.base import Feature
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.hosts import (
+    admission_checks,
+    duplicate_id,
+    health,
+    invitations,
+    joincheck,
+    leave,
+    operators,
+    paths,
+    reinstalled,
+    ringkeys,
+)
+from meshd.features.hosts.address_checks import AddressChecks
+from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.exposure import EXPOSED, exposure_alarm, secret_files
+from meshd.features.hosts.mtuwatch import NARROWEST, MtuWatch, narrowest
+from meshd.features.hosts.narrowpaths import NarrowPaths
+from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
+from meshd.features.hosts.reload import Reloaded, reload
+from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.seeds import Seeds
+from meshd.features.monitor.prober import Prober
+from meshd.model import Forgotten, Kind
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job, Update
+from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+RESOURCES = (
+    "/v1/settings", "/v1/reload", "/v1/drain", "/v1/undrain", "/v1/leave", "/v1/members", "/v1/forget",
+    "/v1/expel", "/v1/operator", "/v1/keys", "/v1/token", "/v1/invitations", "/v1/tokens",
+)  # fmt: skip
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.hosts.routes import ROUTES
+
+    return ROUTES
+
+
+class HostsFeature(Feature):
+    """Manages this host's membership of the cluster."""
+
+    routes = (Deferred(RESOURCES, _routes),)
+
+    def __init__(
+        self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served
+    ) -> None:
+        self.cluster = cluster
+        self.tables: Tables = cluster
+        self.node = cluster.node
+        self.clock = cluster.clock
+        self.seeds = seeds
+        self.endpoint_ctx = endpoint_ctx
+        self.prober = prober
+        self.mtu_watch = MtuWatch()
+        self.offload = Offload()
+        self.own_record = OwnRecord(cluster)
+        self.own_address = OwnAddress(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
+        self.ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
+        self.expiry = Expiry(cluster)
+        self.narrow_paths = NarrowPaths(cluster, served)
+
+    async def reload(self) -> Reloaded:
+        """Reload the configuration file. Raises MeshdError, in which case nothing has changed."""
+        return await reload(self.cluster, self.seeds, self.own_address, self.expiry)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Check this host's identity, keys and address, and follow the other hosts' departures."""
+        cluster, own_record, own_address, expiry = (
+            self.cluster,
+            self.own_record,
+            self.own_address,
+            self.expiry,
+        )
+        no_peers, address_checks = NoPeersWatch(), AddressChecks()
+
+        def forgotten(change: Change) -> None:
+            if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
+                cluster.tasks.background(
+                    leave.end_forgotten, cluster, self.endpoint_ctx.adoption, change.body
+                )
+            elif change.body is not None and cluster.node.in_sync(cluster.clock.now()):
+                cluster.tasks.background(leave.take_over, cluster)
+
+        def host_changed(update: Update) -> None:
+            if update.sender is not None and update.key.id == cluster.me:
+                cluster.tasks.background(own_record.republish_if_stale)
+            if not cluster.operator:
+                cluster.tasks.background(operators.learn_operator, cluster, self.own_record)
+
+        def recheck_admission(_: object) -> None:
+            if cluster.alarms.is_active(admission_checks.REFUSED):
+                admission_checks.update_alarm(cluster)
+
+        def member_changed(event: object) -> None:
+            expiry.check()
+            recheck_admission(event)
+
+        def ring_changed(event: node.RingChanged) -> None:
+            cluster.tasks.background(self.ring_file.save, cluster)
+            recheck_admission(event)
+            # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
+            # stream open, so close all streams.
+            if event.rotated and len(event.ring.keys) == 1:
+                cluster.peers.streams.drop()
+            if event.rotated:
+                cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
+
+        def check_addresses() -> None:
+            settled = cluster.node.in_sync(cluster.clock.now())
+            address_checks.check(cluster, cluster.node.heard_from, settled=settled)
+
+        yield Hooks(
+            on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
+            on_event={
+                node.PathChanged: lambda _: self.mtu_watch.check(cluster),
+                node.RingChanged: ring_changed,
+                node.JoinAsked: cluster.tasks.in_background(
+                    partial(invitations.admit, cluster.writer, cluster.node, cluster.gossip, cluster.clock)
+                ),
+                node.Refused: lambda _: admission_checks.update_alarm(cluster),
+                swim.Cloned: partial(duplicate_id.handle_duplicate, cluster),
+                swim.MemberAlive: member_changed,
+                swim.MemberFailed: member_changed,
+                DevicesChanged: lambda _: own_address.changed(),
+            },
+            allows_first_sync=[partial(joincheck.may_join, cluster)],
+            tasks=[own_address.run, partial(self.offload.run, cluster)],
+            jobs=[
+                Job(partial(health.check_disk, cluster), polls=lambda: cluster.disk.trouble),
+                Job(own_record.check_clone),
+                Job(cluster.check_bridge_netfilter, polls=lambda: True),
+                Job(lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))),
+                Job(
+                    lambda: cluster.alarms.update(NAMESAKES, duplicate_names_alarm(cluster.members.values()))
+                ),
+                Job(
+                    lambda: cluster.alarms.update(ALONE, no_peers.check(cluster)),
+                    polls=lambda: expiry.failed_since,
+                ),
+                Job(
+                    lambda: cluster.alarms.update(
+                        health.SHUT, health.blocked_forwarding_alarm(cluster.reconciler.blocked())
+                    ),
+                    polls=lambda: cluster.reconciler.blocked(),
+                ),
+                Job(partial(admission_checks.update_alarm, cluster)),
+                Job(partial(operators.update_alarm, cluster)),
+                Job(partial(address_checks.test_public_addresses, cluster)),
+                Job(check_addresses),
+                Job(partial(check_tcp, cluster), polls=lambda: cluster.peers.streams.failures),
+                Job(
+                    lambda: cluster.alarms.update(
+                        reinstalled.REPLACED,
+                        reinstalled.replaced_hosts_alarm(cluster, cluster.alarms, cluster.clock),
+                    )
+                ),
+                Job(own_record.republish_if_stale),
+                Job(partial(self.ring_file.save, cluster)),
+                Job(
+                    partial(ringkeys.change_if_due, cluster, self.ring_file),
+                    polls=lambda: cluster.node.authority.expelled,
+                ),
+                Job(partial(operators.drop_former, cluster, self.own_record)),
+                Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
+                Job(partial(leave.take_over, cluster), needs_sync=True),
+                Job(
+                    partial(leave.hand_back, cluster, cluster.writer, cluster.node, cluster.alarms),
+                    needs_sync=True,
+                ),
+                Job(
+                    partial(admission_checks.check_stranded_networks, cluster, cluster.node, cluster.alarms),
+                    needs_sync=True,
+                ),
+                Job(
+                    partial(
+                        leave.name_successors,
+                        cluster,
+                        cluster.writer,
+                        cluster.alarms,
+                        self.endpoint_ctx.address_ctx.grant_requests,
+                    ),
+                    needs_sync=True,
+                ),
+                Job(expiry.check, polls=lambda: expiry.failed_since),
+                Job(partial(self.mtu_watch.check, cluster)),
+            ],
+            queries=[
+                invitations.LIST.answered_by(
+                    partial(invitations.issued_here, cluster, cluster.node, cluster.clock)
+                ),
+                invitations.REVOKE.answered_by(
+                    partial(invitations.revoke_here, cluster, cluster.writer, cluster.node, cluster.clock)
+                ),
+                paths.QUERY.answered_by(partial(paths.own_measurements, cluster, cluster.node, self.prober)),
+                NARROWEST.answered_by(partial(narrowest, cluster.node, cluster.gossip, cluster.clock)),
+            ],
+        )
+        yield Hooks(
+            on_record={
+                Kind.ENDPOINT: self.narrow_paths.endpoint_changed,
+                Kind.SERVICE: self.narrow_paths.service_changed,
+            },
+            on_event={
+                node.PathChanged: self.narrow_paths.path_changed,
+                node.TopologyChanged: self.narrow_paths.topology_changed,
+                DevicesChanged: self.narrow_paths.device_changed,
+            },
+            tasks=[self.narrow_paths.run, self.narrow_paths.listen],
+            on_leave=[self.narrow_paths.withdraw],
+            rulesets=[self.narrow_paths.ruleset],
+            routing=self.narrow_paths.routes.sets,
+        )

@@ -1,0 +1,121 @@
+"""Collects this host's warnings, for `status` and for the service manager."""
+
+import errno
+from collections.abc import Mapping
+
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.plan import desired
+from meshd.core.plan.changes.kinds import Named
+from meshd.core.plan.host.forwarding import advice
+from meshd.core.plan.kerneloptions import MissingOptionError
+from meshd.core.swim.members import State
+from meshd.errors import KernelError
+from meshd.features.hosts.address_checks import tcp_only_alarms
+from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
+from meshd.features.networks import encryption
+from meshd.system.agent import wakeups
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.notify import notify
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+
+DISK = AlarmKind("disk", check="state", fatal=True)
+SHUT = AlarmKind("forward-chain", check="other firewalls")
+UNSENT = AlarmKind("send-errors")
+STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
+QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
+
+
+def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
+    """Return the active alarms, plus problems that are not stored as alarms but computed on each call."""
+    found = [*cluster.alarms.active(), *map(MISMATCH, mtu_watch.lines())]
+    found += encryption.health(cluster)
+    if cluster.forwarding is not None:
+        here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
+        found += advice(
+            cluster.forwarding, *(desired.networks_with_egress(here, version) for version in (4, 6))
+        )
+    if trouble := cluster.gossip.trouble():
+        found.append(_send_error_alarm(cluster, cluster.gossip, trouble))
+    found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
+    for error in _refusals(cluster.reconciler):
+        # A feature's own alarm may quote the error already.
+        if isinstance(error, MissingOptionError) and not any(error.what in each.summary for each in found):
+            found.append(error.alarm)
+    return found
+
+
+def _refusals(reconciler: Reconciler) -> list[KernelError | None]:
+    return [*reconciler.failures().values(), *(ruleset.error for ruleset in reconciler.rulesets())]
+
+
+def is_repairable(reconciler: Reconciler) -> bool:
+    """Return False if the kernel does not support one of the objects that count as missing."""
+    errors = [*reconciler.failures().values(), *(r.error for r in reconciler.rulesets() if not r.given_up)]
+    return not any(error and error.errno == errno.EOPNOTSUPP for error in errors)
+
+
+def _send_error_alarm(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:
+    """Return the alarm about a datagram that the kernel refused to send to a member or a seed."""
+    for member in tables.members.values():
+        if member.address == gossip.unsent_to and member.state != State.LEFT:
+            ping = shell.meshctl("ping", tables.host_name(member.id))
+            return UNSENT(trouble, "to find the cause, run", remedy=ping)
+    return UNSENT(trouble, "check this host's routes and firewall")
+
+
+def health(cluster: Cluster, mtu_watch: MtuWatch) -> list[str]:
+    """Return the problems that need an operator's attention, one line each."""
+    return [alarm.text for alarm in problems(cluster, mtu_watch)]
+
+
+def status_line(cluster: Cluster, mtu_watch: MtuWatch) -> str:
+    """Return the one line that `systemctl status` shows."""
+    states = [member.state for member in cluster.members.values()]
+    counts = {state: states.count(state) for state in State if state != State.LEFT}
+    hosts = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
+    drift = ", ".join(f"{count} {what}" for what, count in cluster.reconciler.counts().items() if count)
+    parts = [
+        f"{cluster.host_name(cluster.me)}: hosts: {hosts}",
+        f"{len(cluster.attachments)} endpoints here",
+        f"kernel {drift or 'in sync'}",
+    ]
+    if trouble := len(health(cluster, mtu_watch)):
+        parts.append(f"{trouble} needing attention (meshctl status)")
+    return "STATUS=" + "; ".join(parts)
+
+
+async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
+    """Send the status line to systemd whenever it changes, until cancelled."""
+    sent = ""
+    while True:
+        line = status_line(cluster, mtu_watch)
+        if line != sent and notify(line):
+            sent = line
+        await trio.sleep_until(wakeups.after(STATUS_S))
+        if line == sent:
+            with trio.move_on_at(wakeups.after(QUIET_STATUS_S)):
+                await cluster.activity.while_quiet()
+
+
+def check_disk(cluster: Cluster) -> None:
+    """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
+    if trouble := cluster.disk.trouble:
+        summary = f"the state cannot be written to {cluster.settings.host.state_dir}: {trouble}"
+        hint = "free space on that file system, or repair it: until then, nothing can be created on this host"
+        cluster.alarms.report(DISK(summary, hint))
+        cluster.disk.recheck()
+    else:
+        cluster.alarms.clear(DISK)
+
+
+def blocked_forwarding_alarm(blocked: Mapping[Named, KernelError]) -> Alarm | None:
+    """Return an alarm if meshd could not add its accept rules to another firewall's forward chain."""
+    for (_, what), error in [*blocked.items()][:1]:
+        more = f" (meshctl diff has {len(blocked) - 1} more)" if len(blocked) > 1 else ""
+        return SHUT(f"{what} are missing{more}: {error.problem}", remedy=error.remedy)
+    return None

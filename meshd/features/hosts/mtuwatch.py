@@ -1,0 +1,112 @@
+"""Reports paths whose MTU is too small, in ``status`` and as events (``mtu-mismatch``, ``mtu-mended``).
+
+state/pathcheck.py finds the mismatches.
+"""
+
+import msgspec
+import structlog
+import trio
+
+from meshd.alarms import AlarmKind
+from meshd.config import MTU_HOSTS_NAMED
+from meshd.core.node import Node
+from meshd.core.state.pathcheck import Mismatch, mismatches
+from meshd.features.hosts import queries
+from meshd.model import HostId
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.query import Query
+
+log = structlog.get_logger("meshd.mtu")
+
+MISMATCH = AlarmKind("mtu-mismatch")
+NARROWEST = Query("narrowest", HostId, int)  # the request is the id of the host that asks
+ASK_EVERY_S = 60.0  # while a path is too narrow, how often its other end is asked for its measurements
+MEASURED_TRIES = 140
+# How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
+MEASURED_EVERY_S = 0.05
+
+
+async def measure(node: Node, gossip: Gossip, clock: Clock, host: HostId, *, restart: bool = True) -> int:
+    """Measure the path MTU to a host. Return 0 if the host does not answer.
+
+    Without ``restart``, a measurement that is already running is awaited instead.
+    """
+    if restart or not node.measuring(host):
+        node.measure_path(host, clock.now())
+        gossip.pump()
+    for _ in range(MEASURED_TRIES):
+        if not node.measuring(host):
+            break
+        await trio.sleep(MEASURED_EVERY_S)
+    return node.known_path_mtu(host)
+
+
+async def narrowest(node: Node, gossip: Gossip, clock: Clock, asker: HostId) -> int:
+    """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
+    # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
+    back = await measure(node, gossip, clock, asker, restart=False)
+    return min(filter(None, (back, *(path.mtu for path in node.paths.values()))), default=0)
+
+
+class MtuWatch:
+    """Tracks the paths whose MTU is currently too small."""
+
+    def __init__(self) -> None:
+        self._found: dict[Mismatch, Mismatch] = {}  # the keys lack the text, in which the advice may change
+        # The smallest path MTU that the other ends of narrow paths have reported, or 0. A path is often
+        # narrower in one direction, and the advised MTU must fit both.
+        self._elsewhere = 0
+        self._ask_at = 0.0
+
+    def check(self, cluster: Cluster) -> None:
+        """Check the paths again, and publish an event for each new or resolved mismatch."""
+        paths = {host: path.mtu for host, path in cluster.node.paths.items()}
+        alive, name = cluster.alive(), cluster.host_name
+        whole_only = {host for host, path in cluster.node.paths.items() if path.fragments is False}
+        indirect = cluster.node.routes.topology.indirect
+        wrong = mismatches(
+            cluster.me,
+            alive,
+            cluster.hosts,
+            cluster.networks,
+            paths,
+            name,
+            self._elsewhere,
+            whole_only,
+            indirect,
+        )
+        found = {msgspec.structs.replace(each, text=""): each for each in wrong}
+        before, self._found = self._found, found
+        for key, each in found.items():
+            if key not in before:
+                log.warning("alarm", kind="mtu-mismatch", text=each.text)
+                cluster.events.publish("mtu-mismatch", **_fields(each))
+        for key, each in before.items():
+            if key not in found:
+                log.info("mended", kind="mtu-mismatch", text=each.text)
+                cluster.events.publish("mtu-mended", **_fields(each))
+        needed = max((each.needed for each in wrong if each.kind == "narrow"), default=0)
+        if not needed:
+            self._elsewhere, self._ask_at = 0, 0.0
+        elif cluster.clock.now() >= self._ask_at:
+            self._ask_at = cluster.clock.now() + ASK_EVERY_S
+            narrow = sorted((host for host in paths if paths[host] < needed), key=paths.__getitem__)
+            cluster.tasks.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
+
+    async def _ask(self, cluster: Cluster, hosts: list[HostId]) -> None:
+        told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)
+        self._elsewhere = min(filter(None, told.values()), default=0)
+        self.check(cluster)
+
+    def lines(self) -> list[str]:
+        """Return one line for each path whose MTU is too small, up to MTU_HOSTS_NAMED."""
+        more = len(self._found) - MTU_HOSTS_NAMED
+        rest = [f"the MTU of {more} more paths is also too small"] if more > 0 else []
+        return [each.text for each in self._found.values()][:MTU_HOSTS_NAMED] + rest
+
+
+def _fields(found: Mismatch) -> dict[str, object]:
+    sizes = {"carried": found.carried, "needed": found.needed}
+    return {"mismatch": found.kind, "hosts": list(found.hosts), **sizes, "text": found.text}

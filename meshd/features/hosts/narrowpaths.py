@@ -1,0 +1,293 @@
+"""Fits the tunnel to each peer to the measured path MTU (node/pathmtu.py).
+
+A tunnel gets an MTU of its own (plan/narrowroutes.py) in two cases:
+
+* The path is narrow: it carries less than a network in use needs. Senders must then adapt (pathlimits.py).
+* The kernel has learned a smaller path MTU than the measured one. The ICMP error was then about another
+  packet, such as one that the peer forwards to a container, and must not shrink the tunnel.
+
+A path through a relay also limits the senders, because each packet is wrapped twice.
+
+The firewall reports such ICMP errors at once. If the peer itself has sent the error, the packet has crossed
+the whole path, so the measurement still holds. After a router's error, the path is measured first.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from contextlib import closing
+
+import structlog
+import trio
+
+from meshd.core.node import PathChanged, TopologyChanged
+from meshd.core.plan import clamp, names, tunnel
+from meshd.core.plan.kerneloptions import MISSING, MissingOptionError
+from meshd.core.plan.narrowroutes import NarrowRoutes
+from meshd.core.plan.objects import Route
+from meshd.core.plan.served import Served
+from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
+from meshd.core.state.pathcheck import Limit, limit_of, relayed_limit
+from meshd.errors import KernelError
+from meshd.features.hosts.pathlimits import PathLimits
+from meshd.model import HostId, NetworkId, Service
+from meshd.system.agent import wakeups
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Update
+from meshd.system.agent.reports import DevicesChanged
+from meshd.system.kernel.firewall import nflog
+
+log = structlog.get_logger("meshd.mtu")
+
+ROUND_S = 5.0  # how often the kernel is asked for learned path MTUs and changed routes, which raise no event
+QUIET_S = 30.0  # the same on a quiet host that has no narrow path, and is told of ICMP errors
+MEASURING_S = 1.0  # the length of a round while a measurement is awaited
+PAUSE_S = 1.0  # the minimum time between rounds in a large cluster, unless an ICMP error arrives
+PEERS_PER_ROUND = 32  # the other peers wait for their turn, so a round costs the same in a large cluster
+
+
+class NarrowPaths:
+    """Keeps the tunnels' MTUs and the clamping rules in line with the measured paths."""
+
+    def __init__(self, cluster: Cluster, served: Served) -> None:
+        self._cluster = cluster
+        self._limits = PathLimits(cluster, served)
+        self.ruleset = self._limits.ruleset
+        self.routes = NarrowRoutes(cluster.settings.vxlan.port)
+        self._wake = trio.Event()
+        self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
+        self._learned: dict[HostId, int] = {}  # the kernel's path MTUs that are too small for a network
+        # The peers that ICMP errors were about since the last round. The value is true if the peer sent one.
+        self._reported: dict[HostId, bool] = {}
+        self._mtus: dict[HostId, int] = {}  # the tunnels that have an MTU of their own
+        self._whole_only: set[HostId] = set()  # the peers among those whose paths drop IP fragments
+        self._used: set[NetworkId] = set()  # the networks that were in use here in the last round
+        self._programmed = True  # whether the kernel may have routes; an earlier daemon may have left some
+        # Whether this host has sent itself an error about a connection to its own published port. The socket
+        # ignores the new path MTU until the kernel drops its cached routes.
+        self._stale_sockets = False
+        self._hears_errors = False
+        self._ended = False
+
+    def path_changed(self, event: PathChanged) -> None:
+        """Start a round now if a path has become narrower than this host's interface, or was narrow."""
+        cluster = self._cluster
+        path, mine = cluster.node.paths.get(event.peer), cluster.hosts.get(cluster.me)
+        if event.peer in self._mtus or (path and mine and path.mtu < mine.underlay_mtu):
+            self._wake.set()
+
+    def topology_changed(self, _: TopologyChanged) -> None:
+        """Start a round now, because a peer may have moved to a relay or to another address."""
+        self._wake.set()
+
+    def device_changed(self, _: DevicesChanged) -> None:
+        """Start a round now if there are routes, which may have to follow the host's own."""
+        if self._mtus:
+            self.routes.tunnels.recheck()
+            self._wake.set()
+
+    def endpoint_changed(self, update: Update) -> None:
+        """Clamp a new endpoint behind a narrow path before its first connection."""
+        if self._limits.limits:
+            self._limits.update(update.key.id)
+        endpoint = self._cluster.endpoints.get(update.key.id)
+        if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
+            self._wake.set()
+
+    def service_changed(self, update: Update) -> None:
+        """Start a round now if a published service may bring a network into use."""
+        service = update.body
+        if isinstance(service, Service) and service.published and service.network not in self._used:
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Run rounds until cancelled."""
+        inherited = False
+        while not self._ended:
+            self._wake = trio.Event()
+            try:
+                if not inherited:
+                    await self._inherit()
+                    inherited = True
+                await self.look()
+                self._cluster.alarms.clear(MISSING)
+            except MissingOptionError as error:
+                self._cluster.alarms.report(error.alarm)
+            except KernelError as error:
+                log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
+            earliest = trio.current_time() + PAUSE_S
+            with trio.move_on_at(wakeups.after(self._round_s())):
+                await self._wake.wait()
+            if len(self._cluster.node.paths) > PEERS_PER_ROUND:
+                await self._pause(earliest)
+
+    def _round_s(self) -> float:
+        if self._learned.keys() - self._mtus.keys():
+            return MEASURING_S
+        is_idle = self._hears_errors and not (self._programmed or self._limits.limits)
+        return QUIET_S if is_idle and self._cluster.activity.is_quiet else ROUND_S
+
+    async def _pause(self, until: float) -> None:
+        """Let path changes accumulate, because each round visits every path. An ICMP error ends the pause."""
+        with trio.move_on_at(until):
+            while not self._reported and not (self._stale_sockets and self._mtus):
+                self._wake = trio.Event()
+                await self._wake.wait()
+
+    async def listen(self) -> None:
+        """Start a round at each ICMP error about a peer, and answer oversized packets, until cancelled."""
+        try:
+            errors = nflog.PacketLog(self._cluster.settings.vxlan.port)
+        except KernelError as error:
+            log.warning("ICMP errors are noticed only every few seconds", error=error.what)
+            return
+        self._hears_errors = True
+        with closing(errors):
+            while True:
+                await trio.lowlevel.wait_readable(errors.fileno())
+                logged = [*nflog.parse(errors.take())]
+                self.received(each.packet for each in logged if not each.prefix)
+                if oversized := [each for each in logged if each.prefix == clamp.OVERSIZED]:
+                    self._limits.refuse(oversized)
+
+    def received(self, errors: Iterable[bytes]) -> None:
+        """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
+        me, peers = self._cluster.me, {ip: host for host, ip in self._underlay(self._cluster.hosts).items()}
+        for sender, destination in map(_addresses, errors):
+            if sender == destination and peers.get(sender, me) == me:
+                self._stale_sockets = True
+                if self._mtus:
+                    self._wake.set()
+            if (host := peers.get(destination)) is not None:
+                self._reported[host] = self._reported.get(host, False) or sender == destination
+                self._wake.set()
+
+    async def withdraw(self) -> None:
+        """Delete the routes and their rules, because this host has left the cluster."""
+        self._ended, self._mtus = True, {}
+        self._limits.replace({})
+        try:
+            await self._program(b"", 0)
+        except KernelError as error:
+            log.warning("tunnel routes not deleted", error=error.what)
+
+    async def _inherit(self) -> None:
+        """Keep the MTUs that an earlier daemon has set, until the paths are measured again."""
+        cluster = self._cluster
+        held = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.held)
+        self._mtus = {host: held[ip] for host, ip in self._underlay(cluster.hosts).items() if ip in held}
+        if self._mtus:
+            inside = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
+            self._whole_only = {host for host in self._mtus if tunnel.address(cluster.mark, host) in inside}
+
+    async def look(self) -> None:
+        """Decide each tunnel's MTU, and update the kernel. Raises KernelError."""
+        cluster = self._cluster
+        self._used = cluster.networks_in_use()
+        if (mine := cluster.hosts.get(cluster.me)) is None:
+            return
+        needed = max(self._needs(mine.vtep).values(), default=0)
+        reported, self._reported = self._reported, {}
+        await self._read_learned(mine.vtep, needed, reported)
+        needs, paths = self._needs(mine.vtep), cluster.node.paths
+        if self._ended:
+            return
+        mtus = {host: mtu for host, mtu in self._mtus.items() if needs and host not in paths}
+        for host, path in paths.items():
+            holds = reported.get(host) or host in self._mtus or not cluster.node.measuring(host)
+            if path.mtu < needed or (host in self._learned and holds):
+                mtus[host] = path.mtu
+        self._mtus = {host: mtus[host] for host in self._underlay(mtus)}
+        tested = {host: paths[host].fragments for host in self._mtus if host in paths}
+        self._whole_only |= {host for host, carried in tested.items() if carried is False}
+        self._whole_only = {host for host in self._whole_only if host in self._mtus and not tested.get(host)}
+        self._limits.replace(
+            {
+                (host, id_): limit_of(
+                    cluster.networks[id_], mine.vtep, mtu, fragments=host not in self._whole_only
+                )
+                for host, mtu in self._mtus.items()
+                for id_, size in needs.items()
+                if mtu < size
+            }
+            | self._relayed_limits(needs)
+        )
+        await self._program(mine.vtep, mine.tunnel_port)
+
+    def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], Limit]:
+        """Return the limits of the paths through relays. Without them, each full packet would be split."""
+        cluster, found = self._cluster, {}
+        for peer, relay in cluster.node.routes.topology.via.items():
+            ends = [cluster.hosts[host] for host in (cluster.me, relay, peer) if host in cluster.hosts]
+            limit = relayed_limit(ends, self._mtus.get(relay, 0))
+            for id_ in networks:
+                if is_encrypted(cluster.networks[id_]) and limit.room < cluster.networks[id_].mtu:
+                    found[peer, id_] = limit
+        return found
+
+    def _underlay(self, hosts: Iterable[HostId]) -> dict[HostId, bytes]:
+        """Return the addresses to which packets for ``hosts`` are sent. Relayed hosts have none."""
+        known, topology = self._cluster.hosts, self._cluster.node.routes.topology
+        found = {host: topology.seen_at.get(host, known[host].vtep) for host in hosts if host in known}
+        return {host: ip for host, ip in found.items() if ip and host not in topology.via}
+
+    def _needs(self, vtep: bytes) -> dict[NetworkId, int]:
+        """Return the size of the encapsulated packets of each overlay network that is in use here."""
+        return {
+            id_: overlay_needs(network.mtu, vtep, encrypted=is_encrypted(network))
+            for id_ in self._used
+            if (network := self._cluster.networks.get(id_)) is not None and network.driver == "overlay"
+        }
+
+    def _vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
+        """Return the addresses of those ``hosts`` to which this host can have a tunnel."""
+        return {host: ip for host, ip in self._underlay(hosts).items() if len(ip) == len(own)}
+
+    async def _read_learned(self, own: bytes, needed: int, reported: Iterable[HostId]) -> None:
+        """Read some of the kernel's path MTUs, and measure each path whose MTU has newly dropped."""
+        cluster, before = self._cluster, self._learned
+        if not needed:
+            self._learned = {}
+            return
+        self._turns = self._turns or deque(cluster.node.paths)
+        turn = [self._turns.popleft() for _ in range(min(PEERS_PER_ROUND, len(self._turns)))]
+        vteps = self._vteps({*turn, *before, *reported} & cluster.node.paths.keys(), own)
+        read = cluster.kernel.tunnel_routes.learned
+        found = await cluster.reconciler.in_kernel_thread(read, own, [*vteps.values()]) if vteps else {}
+        self._learned = {host: found[ip] for host, ip in vteps.items() if found.get(ip, needed) < needed}
+        for host, mtu in self._learned.items():
+            if before.get(host) != mtu and not cluster.node.measuring(host):
+                cluster.node.measure_path(host, cluster.clock.now())
+                cluster.gossip.pump()
+
+    async def _program(self, own: bytes, wireguard_port: int) -> None:
+        """Put the routes, and write the tc filters. Raises KernelError."""
+        mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
+        if not mtus and not self._programmed:
+            return
+        cluster, self._programmed = self._cluster, True
+        kernel, ports = cluster.kernel, (wireguard_port, cluster.settings.gossip.port)
+        limited = [(host, limit) for (host, _), limit in self._limits.limits.items() if limit.needs_errors]
+        routes, wireguard = self._limits.routes(), names.tunnel(cluster.me)
+        for host in (host for host, limit in limited if limit.encrypted):
+            route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
+            routes[route] = tunnel_room(self._mtus[host], own)
+        # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
+        filtered, known = {*self._used} if limited else set(), [*cluster.networks]
+        refresh, self._stale_sockets = self._stale_sockets, False
+        in_kernel_thread = cluster.reconciler.in_kernel_thread
+        copies = await in_kernel_thread(kernel.tunnel_routes.copies, own, mtus) if mtus else []
+        self.routes.put_tunnels(copies, ports)
+        self.routes.put_limits(routes)
+        await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
+        if refresh:
+            await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
+        await in_kernel_thread(kernel.second_pass, filtered, known)
+        self._programmed = bool(mtus)
+
+
+def _addresses(error: bytes) -> tuple[bytes, bytes]:
+    """Return the sender of an ICMP or ICMPv6 error, and the destination of the packet that it quotes."""
+    if error[0] >> 4 == 6:
+        return error[8:24], error[72:88]
+    quoted = 4 * (error[0] & 0xF) + 8
+    return error[12:16], error[quoted + 16 : quoted + 20]

@@ -1,0 +1,154 @@
+"""Lists, stores and rotates the ring keys (`meshctl key`). node/ringkeys.py distributes them."""
+
+from collections import Counter
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from meshd.core.node import Node
+from meshd.core.swim.members import State
+from meshd.core.wire.keys import Keyring, format_keyring
+from meshd.errors import Conflict, StateError, Unavailable
+from meshd.model import HostId, text_first
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.storage import files
+from meshd.system.storage.bootcopy import BootCopy
+
+log = structlog.get_logger()
+
+NAMED_MAX = 5
+
+
+class RotateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """POST /v1/keys/rotate. With ``leave_out``, rotate even if some hosts cannot take a new key."""
+
+    leave_out: bool = False
+
+
+class ListedKey(msgspec.Struct, frozen=True):
+    """One ring key.
+
+    ``state`` is "primary" (this host sends with it), "installed" (about to become primary) or "retired"
+    (accepted for one more minute). ``hosts`` is the number of hosts that last sent with it.
+    """
+
+    id: str
+    state: str
+    hosts: int
+
+
+class RingFile:
+    """Saves the keyring in state_dir, with a copy in run_dir. One write runs at a time."""
+
+    def __init__(self, state_dir: str, ring: Keyring) -> None:
+        self._path = Path(state_dir) / "keyring"
+        self._saved = ring
+        self._lock = trio.Lock()
+
+    async def save(self, cluster: Cluster) -> None:
+        """Save the keyring to disk if it has changed. Raises Unavailable."""
+        if cluster.node.sealer.keyring == self._saved and not self._lock.locked():
+            return
+        async with self._lock:
+            ring = cluster.node.sealer.keyring
+            if ring == self._saved:
+                return
+            copy = BootCopy(Path(cluster.settings.host.run_dir), cluster.me)
+            try:
+                await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
+            except StateError as error:
+                what = error.cause
+                raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
+            self._saved = ring
+
+    def _write(self, copy: BootCopy, text: str) -> None:
+        copy.save_keyring(text)  # write the copy in run_dir first, because the write to state_dir may fail
+        files.write(self._path, text)
+
+
+def list_keys(tables: Tables, node: Node) -> list[ListedKey]:
+    """List the ring keys of this host."""
+    ring, sealer = node.sealer.keyring, node.sealer
+    alive = [host for host in tables.alive() if host != tables.me]
+    used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
+    # The newest ring key is listed as "installed" only during a rotation. Otherwise it is also the key that
+    # this host sends with, and "primary" overrides "installed".
+    states = {node.ring.key.id: "installed", ring.primary.id: "primary"}
+    return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
+
+
+async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) -> list[ListedKey]:
+    """Give the cluster a new ring key. Raises Conflict if a host could not receive it, or Unavailable."""
+    check_up_to_date(cluster.node)
+    if not request.leave_out:
+        check_all_follow(cluster)
+    await change(cluster, ring_file)
+    return list_keys(cluster, cluster.node)
+
+
+async def change(cluster: Cluster, ring_file: RingFile) -> None:
+    """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
+    record = cluster.node.rotate(cluster.clock.now(), cluster.clock.wall_ms())
+    cluster.gossip.pump()
+    await ring_file.save(cluster)
+    await cluster.writer.commit([record])
+
+
+async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
+    """Rotate the ring key if an expelled host may have received it.
+
+    That is possible if the host that created the key did not yet know of every expulsion.
+
+    Call periodically. Raises Unavailable (disk).
+    """
+    if cluster.node.ring_key_due(cluster.clock.now()):
+        log.info("a new ring key is due: the current key was created before all expelled hosts were known")
+        await change(cluster, ring_file)
+
+
+def check_up_to_date(node: Node) -> None:
+    """Raise Unavailable if this host has heard of an expulsion, but lacks some of the related records."""
+    if not node.ring.can_make(node.authority):
+        raise Unavailable(
+            "this host has not received all records of the latest expulsion yet, or is not admitted; "
+            "nothing was changed",
+            "try again in a few seconds; if the host that ran `meshctl expel` is lost, "
+            "repeat that command here",
+        )
+
+
+def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None:
+    """Raise Conflict if any member not in ``without`` could not take a new ring key."""
+    keyless = sorted(
+        cluster.host_name(member.id)
+        for member in cluster.members.values()
+        if not member.facts.key
+        and member.state != State.LEFT
+        and member.id not in (*without, *cluster.forgotten)
+    )
+    if keyless:
+        raise Conflict(
+            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot receive a new key, "
+            "and would be left out; nothing was changed",
+            "upgrade meshd there, or continue without those hosts: --leave-out",
+        )
+    expelled = without or cluster.node.authority.expelled
+    if expelled and (
+        distrusting := sorted(map(cluster.host_name, _hosts_with_other_operator(cluster) - {*without}))
+    ):
+        raise Conflict(
+            f"{text_first(distrusting, NAMED_MAX)}: a different operator key is trusted there, "
+            "so a new ring key would be rejected; nothing was changed",
+            f"on each of those hosts: meshctl key trust {cluster.operator.hex()}; or continue without them: "
+            "--leave-out",
+        )
+
+
+def _hosts_with_other_operator(cluster: Cluster) -> set[HostId]:
+    """Return the live hosts that trust a different operator's key than this host."""
+    hosts = {host: cluster.hosts.get(host) for host in cluster.alive()}
+    return {host for host, facts in hosts.items() if facts and facts.operator != cluster.operator}

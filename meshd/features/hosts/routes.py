@@ -1,0 +1,170 @@
+"""The API's routes for this host, the other members, keys and tokens."""
+
+from typing import Annotated
+
+from meshd.core.node import Node
+from meshd.errors import ConfigError
+from meshd.features.endpoints import hostaccess
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.hosts import effective_config, expel, invitations, leave, operators, ringkeys, views
+from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.reload import Reloaded, reload
+from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.seeds import Seeds
+from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
+from meshd.model import text_id
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.http.exchange import Response
+from meshd.system.http.route import NOTHING, SWITCH, Call, Content, EmptyShape, Query, Route, json_response
+
+ROTATE_EVERYWHERE = ringkeys.RotateRequest()
+GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
+WITHOUT = Query("without", "Further hosts that do not get the new key: names or ids, separated by spaces.")
+
+
+async def _list_settings(cluster: Cluster, call: Call) -> list[effective_config.Setting]:
+    """List the settings in effect, and those that wait for a reload or restart."""
+    return await effective_config.settings(cluster)
+
+
+async def _reload(
+    cluster: Cluster,
+    seeds: Seeds,
+    own_address: OwnAddress,
+    expiry: Expiry,
+    call: Call,
+    body: EmptyShape = NOTHING,
+) -> Reloaded:
+    """Reload the configuration file."""
+    try:
+        return await reload(cluster, seeds, own_address, expiry)
+    except ConfigError as error:
+        raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
+
+
+async def _drain(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+) -> DrainShape:
+    """Stop accepting new endpoints on this host, and move its LAN addresses to other hosts."""
+    await own_record.drain(True)
+    warnings = await cluster.hooks.hand_over(leaving=False)
+    return DrainShape(True, hostaccess.left_to_drain(cluster), warnings)
+
+
+async def _undrain(
+    tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+) -> DrainShape:
+    """Accept new endpoints on this host again."""
+    await own_record.drain(False)
+    return DrainShape(False, hostaccess.left_to_drain(tables))
+
+
+async def _leave(
+    cluster: Cluster, endpoint_ctx: EndpointContext, call: Call, body: EmptyShape = NOTHING
+) -> leave.Farewell:
+    """Take this host out of the cluster.
+
+    Its endpoints are detached, its address blocks go to other hosts, and the daemon stops."""
+    return await leave.leave(cluster, endpoint_ctx)
+
+
+async def _list_members(tables: Tables, node: Node, clock: Clock, call: Call) -> list[MemberShape]:
+    """List the cluster's hosts as this host sees them."""
+    return views.members(tables, node, clock, gone=call.switch("all", default=True))
+
+
+async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
+    """Remove a host that is permanently off, and hand its address blocks to other hosts."""
+    member, blocks = await leave.forget(cluster, cluster.writer, cluster.clock, body)
+    return ForgottenShape(
+        text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster, cluster.node)
+    )
+
+
+async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
+    """Get the text that the operator must sign to expel a host."""
+    return expel.draft(cluster, call.path_value, call.request.query.get("without", "").split())
+
+
+async def _expel_host(
+    cluster: Cluster, ring_file: RingFile, call: Call, body: expel.ExpelRequest
+) -> ExpelledShape:
+    """Expel a host that is no longer trusted, and give the others a new key."""
+    before = cluster.members.keys() - cluster.gone()
+    member, blocks = await expel.expel(cluster, ring_file, body)
+    staying = expel.staying(cluster, member.id)
+    left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
+    earlier = [each.name for each in staying if not each.upgraded]
+    waiting = leave.awaited_members(cluster, cluster.node)
+    return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
+
+
+async def _get_operator(cluster: Cluster, call: Call) -> operators.Operator:
+    """Get the operator's public key that this host trusts, and the signed expulsions."""
+    return operators.operator(cluster)
+
+
+async def _trust_operator(
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: operators.OperatorRequest
+) -> operators.Operator:
+    """Set the operator's public key that this host trusts."""
+    return await operators.trust_new_key(cluster, own_record, body)
+
+
+async def _list_keys(tables: Tables, node: Node, call: Call) -> list[ringkeys.ListedKey]:
+    """List the ids and states of the ring keys that this host holds."""
+    return ringkeys.list_keys(tables, node)
+
+
+async def _rotate_key(
+    cluster: Cluster, ring_file: RingFile, call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
+) -> list[ringkeys.ListedKey]:
+    """Give the cluster a new ring key, which invalidates existing tokens."""
+    return await ringkeys.rotate(cluster, ring_file, body)
+
+
+async def _get_token(cluster: Cluster, call: Call) -> TokenShape:
+    """Get the contents of the shared join token, which is a secret."""
+    return views.token(cluster)
+
+
+async def _create_token(
+    cluster: Cluster, call: Call, body: invitations.InviteRequest
+) -> Annotated[Response, Content(TokenShape, statuses=(201,))]:
+    """Create a join token that works once or for a limited time."""
+    return json_response(views.invitation(cluster, await invitations.invite(cluster, body)), 201)
+
+
+async def _list_tokens(cluster: Cluster, call: Call) -> invitations.Tokens:
+    """List the join tokens, without their secrets."""
+    return await invitations.listed(cluster)
+
+
+async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken:
+    """Revoke a join token."""
+    return await invitations.revoke(cluster, call.path_value)
+
+
+ROUTES = (
+    Route("GET", "/v1/settings", _list_settings),
+    Route("POST", "/v1/reload", _reload, "reload"),
+    Route("POST", "/v1/drain", _drain, "drain"),
+    Route("POST", "/v1/undrain", _undrain, "undrain"),
+    Route("POST", "/v1/leave", _leave, "leave"),
+    Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
+    Route("POST", "/v1/forget", _forget_host, "forget"),
+    Route("GET", "/v1/expel/{host}", _draft_expulsion, query=(WITHOUT,)),
+    Route("POST", "/v1/expel", _expel_host, "expel"),
+    Route("GET", "/v1/operator", _get_operator),
+    Route("POST", "/v1/operator", _trust_operator, "operator-trust"),
+    Route("GET", "/v1/keys", _list_keys),
+    Route("POST", "/v1/keys/rotate", _rotate_key, "key-rotate"),
+    Route("GET", "/v1/token", _get_token, "token-read"),
+    Route("POST", "/v1/invitations", _create_token, "invite"),
+    Route("GET", "/v1/tokens", _list_tokens),
+    Route("DELETE", "/v1/tokens/{token}", _revoke_token, "token-revoke"),
+)

@@ -1,0 +1,253 @@
+"""Runs this host's elections: tells them the situation, and carries out their actions."""
+
+import math
+import random
+from collections.abc import Mapping
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from meshd.config import UNDERLAY_CHECK_S
+from meshd.core.swim.members import State
+from meshd.errors import KernelError, MeshdError
+from meshd.features.lanaddress.election import Action, Election, Situation, candidates, fitness
+from meshd.features.lanaddress.lan import Lan
+from meshd.features.lanaddress.wanted import Wanted
+from meshd.features.lanaddress.witness import RECENT_S
+from meshd.features.services import lanholders
+from meshd.features.services.trust import state_is_current
+from meshd.model import HostId, Item, Kind, LanClaim, LanClaims, Version, text_ip
+from meshd.system.agent.cluster import Cluster
+
+log = structlog.get_logger("meshd.lanaddress")
+
+HAND_OVER_S = 5.0  # how long a drain, leave or shutdown waits; less than the unit's TimeoutStopSec
+RETRY_S = 1.0  # after a failure to read the kernel or to write the claims
+EXCUSED_S = 30.0  # how long a host is no candidate after its kernel has refused an action
+LEAVING_S = 60.0  # a daemon that still runs this long after an announced shutdown is a candidate again
+REVIEW_S = 5.0  # the longest time between steps; a port's opening, for example, causes no step by itself
+
+
+class Keeper:
+    """Holds, hands over and releases this host's LAN addresses."""
+
+    def __init__(self, cluster: Cluster, lan: Lan, wanted: Wanted) -> None:
+        self._cluster, self._lan, self._wanted = cluster, lan, wanted
+        self._rng = random.Random(cluster.entropy(16))
+        self._elections: dict[bytes, Election] = {}
+        self._troubles: dict[bytes, tuple[float, str]] = {}  # until when this host is excused, and why
+        self._surveyed: set[bytes] = set()  # the wanted addresses at the last survey of the kernel
+        self._survey_at = 0.0
+        self._started_at = cluster.clock.now()
+        self._leaving_until = -math.inf
+        self._wake = trio.Event()
+        self._stepped = trio.Event()
+        self._lock = trio.Lock()
+
+    @property
+    def in_use(self) -> bool:
+        """Whether a service has a LAN address, or this host still holds one."""
+        return bool(self._wanted or self._elections)
+
+    @property
+    def _leaving(self) -> bool:
+        return self._cluster.clock.now() < self._leaving_until
+
+    def changed(self, _: object = None) -> None:
+        """Run the elections soon, because a record or a member has changed."""
+        if self.in_use:
+            self._wake.set()
+
+    def devices_changed(self, _: object = None) -> None:
+        """Read the kernel again, because an interface or an address has changed."""
+        self._survey_at = 0.0
+        self.changed()
+
+    async def run(self) -> None:
+        """Run the elections until cancelled."""
+        while True:
+            self._wake = trio.Event()
+            try:
+                async with self._lock:
+                    deadline = await self._step()
+            except MeshdError as error:
+                log.warning("LAN addresses not updated", error=error.what, seldom=True)
+                deadline, self._survey_at = self._cluster.clock.now() + RETRY_S, 0.0
+            self._stepped.set()
+            self._stepped = trio.Event()
+            with trio.move_on_after(max(0.0, deadline - self._cluster.clock.now())):
+                await self._wake.wait()
+
+    async def hand_over(self, leaving: bool) -> list[str]:
+        """Wait until other hosts have taken this host's addresses. Return warnings about those that stay.
+
+        Call this after a drain, or with ``leaving`` before the host shuts down or leaves the cluster.
+        """
+        if leaving:
+            self._leaving_until = self._cluster.clock.now() + LEAVING_S
+        if not self.in_use:
+            return []
+        with trio.move_on_after(HAND_OVER_S):
+            self._wake.set()
+            await self._stepped.wait()
+            while any(self._heirs(ip) for ip in self._kept()):
+                await self._stepped.wait()
+        return [self._why_kept(ip) for ip in self._kept()]
+
+    async def withdraw(self) -> None:
+        """Release all addresses, because this host has left the cluster. Raises KernelError."""
+        await self._lock.acquire()  # for good: no election may take an address again
+        for ip in [*self._lan.survey.held]:
+            await self._lan.release(ip)
+
+    def _kept(self) -> list[bytes]:
+        return sorted(ip for ip in self._lan.survey.held if ip in self._wanted)
+
+    def _heirs(self, ip: bytes) -> list[HostId]:
+        """Return the hosts to which this host would hand an address."""
+        peers, own = self._peers(lanholders.all_claims(self._cluster).get(ip, {})), self._own(ip)
+        return [host for host in candidates(peers) if fitness(peers[host]) > fitness(own)]
+
+    def _why_kept(self, ip: bytes) -> str:
+        if heirs := self._heirs(ip):
+            why = f"{self._cluster.host_name(heirs[0])} did not take it within {HAND_OVER_S:g} s"
+        elif self._leaving:
+            why = "no other running host is on its LAN"
+        else:
+            why = "no other running host on its LAN is undrained and reaches the backends"
+        return f"the LAN address {text_ip(ip)} has not moved to another host: {why}"
+
+    async def _step(self) -> float:
+        """Run each election once, publish the claims, and return the time of the next step."""
+        cluster, lan = self._cluster, self._lan
+        wanted, claims = {*self._wanted}, lanholders.all_claims(cluster)
+        if cluster.clock.now() >= self._survey_at or wanted != self._surveyed:
+            self._survey_at, self._surveyed = cluster.clock.now() + UNDERLAY_CHECK_S, wanted
+            # A claim shows an address that a service gave up while this daemon was down.
+            await lan.look(wanted | {ip for ip in claims if cluster.me in claims[ip]})
+            claims = lanholders.all_claims(cluster)
+        for ip in sorted(wanted | lan.survey.held.keys()):
+            if ip not in self._elections:
+                before = claims.get(ip, {}).get(cluster.me)
+                self._elections[ip] = Election(cluster.me, self._rng, before.term if before else 0)
+        silenced = await lan.silenced()
+        for ip, election in self._elections.items():
+            try:
+                await self._elect(ip, election, claims.get(ip, {}), silenced=ip in silenced)
+            except KernelError as error:
+                log.warning("LAN address failed", address=text_ip(ip), error=error.what, seldom=True)
+                self._troubles[ip] = cluster.clock.now() + EXCUSED_S, error.what[:200]
+                election.deadline, self._survey_at = cluster.clock.now() + RETRY_S, 0.0
+        for ip in self._elections.keys() - wanted - lan.survey.held.keys():
+            del self._elections[ip]
+            self._troubles.pop(ip, None)
+        doubtful = (ip for ip in wanted if self._in_doubt(ip, claims.get(ip, {})))
+        witnesses_at = await lan.check_witnesses({ip: self._witnesses(claims.get(ip, {})) for ip in doubtful})
+        await self._publish()
+        deadlines = [each.deadline for each in self._elections.values()]
+        return min(cluster.clock.now() + REVIEW_S, witnesses_at, *deadlines) if deadlines else math.inf
+
+    def _in_doubt(self, ip: bytes, claims: Mapping[HostId, LanClaim]) -> bool:
+        """Return whether a host's probes go unanswered, which may be the fault of this host's link."""
+        return self._elections[ip].meets_silence or any(
+            each.unanswered for each in self._peers(claims).values()
+        )
+
+    def _witnesses(self, claims: Mapping[HostId, LanClaim]) -> list[LanClaim]:
+        """Return the claims of the other hosts on the LAN that may still be running, the holder's last."""
+        cluster, found = self._cluster, []
+        for host, claim in sorted(claims.items(), key=lambda each: (each[1].term, each[0])):
+            if host != cluster.me and claim.mac and (member := cluster.members.get(host)):
+                silent_s = cluster.clock.now() - (member.last_seen or self._started_at)
+                if member.state is not State.FAILED or silent_s < RECENT_S:
+                    found.append(claim)
+        return found
+
+    async def _elect(
+        self, ip: bytes, election: Election, claims: Mapping[HostId, LanClaim], *, silenced: bool
+    ) -> None:
+        cluster, lan = self._cluster, self._lan
+        # A host that has lost its records must not conclude that no service has the address.
+        current = state_is_current(cluster, cluster.node, cluster.alarms, cluster.clock)
+        held, now = ip in lan.survey.held, cluster.clock.now()
+        situation = Situation(
+            self._own(ip),
+            self._peers(claims),
+            wanted=ip in self._wanted or (held and not current),
+            held=held,
+            silenced=silenced,
+            answer=await lan.answer(ip) if election.is_probing else b"",
+            next_term=max([cluster.clock.wall_ms(), *(claim.term + 1 for claim in claims.values())]),
+            isolated=lan.is_isolated(ip, self._witnesses(claims)),
+        )
+        match election.step(now, situation):
+            case Action.PROBE | Action.ANNOUNCE:
+                await lan.solicit(ip)
+            case Action.TAKE:
+                await lan.take(ip, self._wanted.udp_ports(ip))
+                log.info("LAN address taken", address=text_ip(ip), interface=lan.survey.nics[ip].name)
+            case Action.RELEASE:
+                await lan.release(ip)
+                log.info("LAN address released", address=text_ip(ip), heard_elsewhere=silenced)
+
+    def _own(self, ip: bytes) -> LanClaim:
+        """Describe how well this host is suited for an address."""
+        cluster, survey = self._cluster, self._lan.survey
+        until, trouble = self._troubles.get(ip, (0.0, ""))
+        if cluster.clock.now() < until:
+            return LanClaim(ip, trouble=f"on {cluster.host_name(cluster.me)}, {trouble}"[:255])
+        if why := survey.unusable.get(ip):
+            return LanClaim(ip, trouble=f"it is {why} on {cluster.host_name(cluster.me)}")
+        nic = survey.nics.get(ip)
+        if nic is None or survey.held.get(ip, nic.ifindex) != nic.ifindex:
+            return LanClaim(ip)
+        services, local = self._wanted.served(ip)
+        return LanClaim(
+            ip,
+            nic.mac,
+            services,
+            local,
+            cluster.draining,
+            self._leaving,
+            nic.routed,
+            cut_off=self._lan.is_cut_off(nic),
+            source=nic.source,
+        )
+
+    def _peers(self, claims: Mapping[HostId, LanClaim]) -> dict[HostId, LanClaim]:
+        """Return the claims of the other live daemons. Those from another site are about another LAN."""
+        cluster, far, found = self._cluster, self._lan.elsewhere(), {}
+        for host, claim in claims.items():
+            member = cluster.members.get(host)
+            if member is None or host == cluster.me or (host in far and not claim.routed):
+                continue
+            # A restarting or suspect daemon may be gone for good, so its addresses are probed. But the holder
+            # of a routed address may not hear the probes, so it counts until it has failed.
+            spared = claim.routed and claim.term and member.state in (State.ALIVE, State.SUSPECT)
+            if spared or (
+                lanholders.takes_part(cluster, host) and not member.restarting(cluster.clock.now())
+            ):
+                found[host] = claim
+        return found
+
+    async def _publish(self) -> None:
+        """Write this host's claims if they have changed. Raises Unavailable (disk)."""
+        cluster = self._cluster
+        known, far, claims = lanholders.all_claims(cluster), self._lan.elsewhere(), []
+        for ip, election in sorted(self._elections.items()):
+            own, theirs = election.claim(self._own(ip)), known.get(ip, {})
+            rivals = (host for host in far if host in theirs and _on_subnet(theirs[host]))
+            claims.append(replace(own, elsewhere=next(rivals, b"")) if _on_subnet(own) else own)
+        body = LanClaims(tuple(claim for claim in claims if claim != LanClaim(claim.ip)))
+        before = cluster.store.get(Kind.LAN_CLAIMS, cluster.me)
+        if body != (before.body if before else LanClaims(())):
+            # The counter follows the wall clock, so that it keeps rising even if this host loses its disk.
+            counter = max(before.version.counter + 1 if before else 0, cluster.clock.wall_ms())
+            await cluster.writer.commit(
+                [Item(Kind.LAN_CLAIMS, cluster.me, Version(0, counter, cluster.me), body)]
+            )
+
+
+def _on_subnet(claim: LanClaim) -> bool:
+    return bool(claim.mac) and not claim.routed

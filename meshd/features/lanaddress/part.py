@@ -1,0 +1,52 @@
+"""The objects and hooks that a host needs once the cluster uses LAN addresses."""
+
+from collections.abc import Iterator
+
+from meshd.core.swim import events as swim
+from meshd.features.lanaddress.keeper import Keeper
+from meshd.features.lanaddress.lan import Lan
+from meshd.features.lanaddress.reporter import Reporter
+from meshd.features.lanaddress.wanted import Wanted
+from meshd.features.services import lancheck
+from meshd.features.services.publishing import Publishing
+from meshd.features.services.table import ServiceTable
+from meshd.model import Kind
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.reports import DevicesChanged
+
+
+class LanAddressPart:
+    """Runs this host's elections, and reports the results of all hosts."""
+
+    def __init__(self, cluster: Cluster, service_table: ServiceTable, publishing: Publishing) -> None:
+        wanted = Wanted(cluster.me, service_table, publishing)
+        self.lan = Lan(cluster)
+        self.keeper = Keeper(cluster, self.lan, wanted)
+        self.reporter = Reporter(cluster, service_table, wanted)
+        self.handlers = [lancheck.QUERY.answered_by(self.lan.examine)]
+        wanted.listeners.append(self.keeper.changed)
+        if cluster.tasks.running:  # claims may have arrived while this code was loading
+            self.reporter.claims_changed()
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Run the elections whenever a claim, a member or an interface changes, and report their results."""
+        keeper, reporter = self.keeper, self.reporter
+        yield Hooks(
+            on_record=dict.fromkeys((Kind.LAN_CLAIMS, Kind.HOST, Kind.MEMBER), keeper.changed),
+            on_event={
+                swim.MemberSuspect: keeper.changed,
+                swim.MemberAlive: keeper.changed,
+                swim.MemberRestarting: keeper.changed,
+                DevicesChanged: keeper.devices_changed,
+            },
+            tasks=[keeper.run],
+            hand_over=[keeper.hand_over],
+            on_leave=[keeper.withdraw],
+            rulesets=[self.lan.ruleset],
+        )
+        yield Hooks(
+            index={Kind.LAN_CLAIMS: reporter.index},
+            on_record={Kind.LAN_CLAIMS: reporter.claims_changed},
+            jobs=[Job(reporter.review, polls=lambda: reporter.troubled_at)],
+        )

@@ -1,0 +1,108 @@
+"""Checks that this host supports encrypted networks, and reports problems with them."""
+
+from meshd.alarms import Alarm, AlarmKind
+from meshd.config import PEERS_NAMED_MAX, Settings
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import SetFirewall
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.errors import KernelError, Unavailable
+from meshd.model import Network, NetworkId, text_first
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
+
+
+async def check(cluster: Cluster, network: Network) -> None:
+    """Refuse an encrypted network on a host without WireGuard. Raises Unavailable, KernelError."""
+    if is_encrypted(network) and not await cluster.reconciler.in_kernel_thread(
+        cluster.wireguard.kind, names.tunnel(cluster.me)
+    ):
+        what = f"host {cluster.host_name(cluster.me)} cannot join encrypted network {network.name}"
+        raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", GET_WIREGUARD)
+
+
+def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -> tuple[str, ...]:
+    """Return a warning for an attach to a plain overlay that NAT or a relay keeps from reaching some hosts.
+
+    A host behind NAT warns about all such hosts, and any other host about those with endpoints there.
+    """
+    apart = cluster.node.routes.topology.indirect
+    if not apart or network.driver != "overlay" or is_encrypted(network):
+        return ()
+    hidden = cluster.members[cluster.me].facts.hidden
+    apart = apart - cluster.gone() if hidden else apart & cluster.endpoints.hosts_on(id_)
+    if not apart:
+        return ()
+    why = "this host is behind NAT, and only" if hidden else "only"
+    warning = (
+        f"network {network.name} does not reach {cluster.host_names(apart)} from this host: {why} encrypted "
+        "networks cross NAT and relays; to reach all hosts, use a network created with --encrypted"
+    )
+    return (warning,)
+
+
+BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
+TUNNEL_DOWN = AlarmKind("tunnel-down")
+
+
+def tunnel_error(reconciler: Reconciler, network: Network) -> KernelError | None:
+    """Return the WireGuard error that keeps an encrypted network's packets from leaving this host, if any."""
+    return reconciler.tunnels.trouble if is_encrypted(network) else None
+
+
+def in_use(cluster: Cluster) -> bool:
+    """Return whether this host has an endpoint or a published service on an encrypted network."""
+    here = map(cluster.networks.get, cluster.networks_in_use())
+    return any(network is not None and is_encrypted(network) for network in here)
+
+
+def missing_barriers(cluster: Cluster) -> list[Alarm]:
+    """Return alarms if the routes or firewall rules that stop cleartext leaks are missing or unverifiable."""
+    reconciler = cluster.reconciler
+    faults: dict[str, tuple[str, str, str]] = {}
+    if fault := reconciler.tunnels.barrier_fault:
+        faults["routing"] = fault, "if a routing rule causes this, delete it; to list the rules", "ip -6 rule"
+    for op, error in reconciler.failures().items():
+        if isinstance(op, SetFirewall) and in_use(cluster):
+            hint = "if another program owns a table named meshd, stop it; to see the owners"
+            faults["firewall"] = error.what, hint, "nft list ruleset"
+    effect = "traffic may leave this host unencrypted" if len(faults) > 1 else "the other barrier still holds"
+    lost = "encrypted networks have lost their {} barrier against clear text ({}): {}"
+    alarms = [
+        BARRIER_LOST(lost.format(barrier, effect, fault), hint, remedy=command)
+        for barrier, (fault, hint, command) in faults.items()
+    ]
+    if reconciler.trouble is not None and in_use(cluster):
+        why = reconciler.trouble.what
+        alarms.append(BARRIER_LOST(f"the barriers of encrypted networks cannot be checked: {why}"))
+    return alarms
+
+
+def health(cluster: Cluster) -> list[Alarm]:
+    """Return the problems that `status` shows about encrypted networks."""
+    error = cluster.reconciler.tunnels.trouble
+    if error is not None and cluster.node.routes.topology.needs_tunnel and not in_use(cluster):
+        what = f"this host needs WireGuard, because some hosts are behind NAT or a relay: {error.what}"
+        return [TUNNEL_DOWN(what, error.hint)]
+    return [*missing_barriers(cluster), *_outages(cluster, cluster.settings, cluster.reconciler)]
+
+
+def _outages(tables: Tables, settings: Settings, reconciler: Reconciler) -> list[Alarm]:
+    """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
+    error = reconciler.tunnels.trouble
+    if error is not None:
+        return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
+    silent = reconciler.tunnels.unanswered
+    alive = tables.alive() if settings.gossip.advertise else ()
+    hosts = tables.hosts
+    found = [tables.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
+    if not found:
+        return []
+    what = (
+        f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: two hosts behind NAT cannot "
+        "connect to each other"
+    )
+    # The router tracks the keepalives that it has refused, and would not apply a new rule to them.
+    hint = f"forward UDP {settings.wireguard.port} to this host, then flush the router's NAT sessions"
+    return [TUNNEL_DOWN(what, hint)]

@@ -1,0 +1,50 @@
+"""Networks: their API routes, and the hooks and jobs that complete the removal of a network."""
+
+from collections.abc import Iterator
+from functools import partial
+
+from meshd.core.state.store import Change
+from meshd.features.base import Feature
+from meshd.features.networks.conflicts import ConflictWatch
+from meshd.features.networks.ensure import ensure_bridge
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.overlaps import OverlapWatch
+from meshd.features.networks.removal import finish_removals, keep_if_in_use
+from meshd.features.networks.routes import ROUTES
+from meshd.messages import BlockAnswer, Held
+from meshd.model import Kind, Network
+from meshd.system.agent import clusterlock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.hooks import Hooks, Job
+
+
+class NetworksFeature(Feature):
+    """Creates, changes and removes networks."""
+
+    routes = ROUTES
+
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock) -> None:
+        self.cluster = cluster
+        self.grant_requests = grant_requests
+        self.cluster_lock = cluster_lock
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Complete removals, and report conflicts between networks."""
+        cluster, grant_requests = self.cluster, self.grant_requests
+
+        def network_changed(change: Change) -> None:
+            if change.before and isinstance(change.former, Network) and change.item and change.item.dead:
+                cluster.tasks.background(keep_if_in_use, cluster, cluster.writer, cluster.node, change.before)
+
+        yield Hooks(
+            queries=[clusterlock.QUERY.answered_by(self.cluster_lock.answer)],
+            on_message={BlockAnswer: grant_requests.answered, Held: grant_requests.held},
+            on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
+            jobs=[
+                Job(ConflictWatch(cluster, cluster.alarms).check),
+                Job(OverlapWatch(cluster).check),
+                Job(partial(finish_removals, cluster, cluster.writer, cluster.node)),
+                Job(partial(ensure_bridge, cluster)),
+            ],
+        )

@@ -1,0 +1,145 @@
+"""Removes networks without a coordinator: the host that removes a network writes its tombstone.
+
+Another host may have attached an endpoint at the same moment. That host restores the network's record with a
+higher version, marked ``removing``, so that the network accepts no new endpoints. Each host that sees the
+network's last endpoint disappear then writes a new tombstone. The restored record and the tombstones are
+computed from the records that they replace, so hosts that act concurrently write identical ones.
+
+A network that was merged into its twin (twins.py) is restored without the mark, because no operator asked for
+its removal.
+
+The endpoints that connect the hosts themselves to a Kubernetes network do not prevent its removal. Each host
+releases its endpoint when it learns of the removal (endpoints/hostaccess.py), so a host that is down does not
+block the removal.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd import shell
+from meshd.core.node import Node
+from meshd.core.plan import names
+from meshd.core.state import edits
+from meshd.core.state.edits import ROUND
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.request import BUILTIN_NAMES
+from meshd.errors import BadRequest, InUse
+from meshd.features.networks import networks
+from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+HOSTS_NAMED = 5  # hosts listed in one error message
+
+
+async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId = b"") -> Item:
+    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming its users.
+
+    ``into`` is the twin that takes over the network's policy and services.
+    """
+    if name_or_id in BUILTIN_NAMES:
+        raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
+    async with cluster.locks.network_create_lock:
+        item = networks.resolve(cluster, name_or_id)
+        name = networks.facts(item).name
+        if networks.is_local(item) and name in BUILTIN_NAMES:
+            raise BadRequest(f"network {name} cannot be removed: it always exists")
+        users = blocking_endpoints(cluster, item, cluster.endpoints.on(item.id))
+        if users:
+            by_host = Counter(cluster.endpoints[id_].host for id_ in users)
+            total, told = len(users), ", ".join(_describe_users(cluster, by_host))
+            raise InUse(
+                f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
+                f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
+                users,
+            )
+        tombstone = _tombstone(item) if networks.is_local(item) else _removal(cluster, item)
+        if into:
+            networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
+            # The body differs from that of a concurrent removal, so the version must differ too.
+            version = Version(0, tombstone.version.counter + 1, cluster.me)
+            body = Removed(name, into=into, seen=getattr(tombstone.body, "seen", ()))
+            tombstone = msgspec.structs.replace(tombstone, version=version, body=body)
+        with cluster.locks.closing(item.id, name):
+            await cluster.writer.commit([tombstone])
+    return item
+
+
+def blocking_endpoints(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
+    """Return those of a network's endpoints that keep it from being removed."""
+    if not is_kubernetes(networks.facts(network)):
+        return list(endpoints)
+    host_device = names.host(network.id)
+    return [id_ for id_ in endpoints if tables.endpoints[id_].ifname != host_device]
+
+
+def _describe_users(tables: Tables, using: Counter[HostId]) -> list[str]:
+    """Describe the hosts that use a network, those with the most endpoints first."""
+    most = sorted((-count, tables.host_name(host)) for host, count in using.items())
+    told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
+    return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
+
+
+def _removal(tables: Tables, item: Item) -> Item:
+    """Build the tombstone for an operator's removal or a merge. It shows which edits this host knew."""
+    stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
+    contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
+    tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))
+    return edits.tombstone_with_ancestry([item, *contents], tombstone)
+
+
+def _tombstone(item: Item) -> Item:
+    """Build a live network's tombstone, which is the same on every host and outranks concurrent updates."""
+    version = edits.network_removal(item, item.version.writer)
+    return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
+
+
+async def keep_if_in_use(tables: Tables, writer: RecordWriter, node: Node, before: Item) -> bool:
+    """Restore a removed network if this host has an endpoint on it. Return True if it did.
+
+    Call when a tombstone has replaced the network's live record ``before``.
+    """
+    now = tables.store.get(before.kind, before.id)
+    if now is None or not now.dead or not isinstance(before.body, Network):
+        return False
+    if not blocking_endpoints(tables, before, tables.endpoints.at(before.id, tables.me)):
+        return False
+    # Copy the record's update count into the new version, so that if several hosts restore the network, the
+    # most recently updated copy wins.
+    updates = before.version.counter % ROUND
+    version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
+    # Subnets that were added later are stored in grants, so keep them out of the network's record.
+    added = {subnet for grant in tables.grants.opened(before.id) for subnet in grant.opens}
+    subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
+    merged = isinstance(now.body, Removed) and bool(now.body.into)
+    kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
+    if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
+        version = version._replace(counter=version.counter + 1)
+    await _continue_removal(writer, node, msgspec.structs.replace(before, version=version, body=kept))
+    return True
+
+
+async def on_endpoint_gone(tables: Tables, writer: RecordWriter, node: Node, network: NetworkId) -> None:
+    """Finish a network's pending removal if no endpoints are left. Call when an endpoint is deleted."""
+    for item in (tables.store.get(kind, network) for kind in networks.KINDS):
+        removing = item is not None and isinstance(item.body, Network) and item.body.removing
+        if item is not None and removing and not tables.endpoints.count_by_host(network):
+            await _continue_removal(writer, node, _tombstone(item))
+
+
+async def _continue_removal(writer: RecordWriter, node: Node, item: Item) -> None:
+    """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
+
+    It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that
+    host turns out to have been expelled.
+    """
+    await writer.commit([node.authority.countersign(item)])
+
+
+async def finish_removals(tables: Tables, writer: RecordWriter, node: Node) -> None:
+    """Finish the pending removal of every network that has no endpoints left. Call periodically."""
+    for id_ in [id_ for id_, network in tables.networks.items() if network.removing]:
+        await on_endpoint_gone(tables, writer, node, id_)

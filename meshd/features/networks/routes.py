@@ -1,0 +1,45 @@
+"""The API's routes for networks."""
+
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.networks import update, views
+from meshd.features.networks.ensure import ensure_network
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.views import NetworkDetail, NetworkShape
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.http.route import Call, CreateResult, Route
+
+
+async def _list_networks(cluster: Cluster, call: Call) -> list[NetworkShape]:
+    """List the networks."""
+    return views.all_networks(cluster)
+
+
+async def _create_network(
+    cluster: Cluster, cluster_lock: ClusterLock, call: Call, body: NetworkRequest
+) -> CreateResult[NetworkDetail]:
+    """Create a network.
+
+    If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
+    item, new = await ensure_network(cluster, cluster_lock, body)
+    return CreateResult(views.network(cluster, item), new)
+
+
+async def _get_network(cluster: Cluster, call: Call) -> NetworkDetail:
+    """Get a network by name or id."""
+    return views.named_network(cluster, call.path_value)
+
+
+async def _update_network(
+    cluster: Cluster, grant_requests: GrantRequests, call: Call, body: update.NetworkUpdate
+) -> NetworkDetail:
+    """Add subnets to a network, or change its labels."""
+    return views.network(cluster, await update.update_network(cluster, grant_requests, call.path_value, body))
+
+
+ROUTES = (
+    Route("GET", "/v1/networks", _list_networks),
+    Route("POST", "/v1/networks", _create_network, "network-create"),
+    Route("GET", "/v1/networks/{network}", _get_network),
+    Route("PATCH", "/v1/networks/{network}", _update_network, "network-update"),
+)

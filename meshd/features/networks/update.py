@@ -1,0 +1,246 @@
+"""Changes a network's labels, and adds subnets to it.
+
+Any host can change labels. Subnets are added only by the network's creator, or by its successor if the
+creator was forgotten (state/networks/added_subnets.py explains why). Other hosts send that host a request. An
+update succeeds or fails as a whole, with one exception: after a disk error, the subnets may have been added
+without the labels.
+"""
+
+import msgspec
+
+from meshd import shell
+from meshd.core.state import edits
+from meshd.core.state.addresses.blocks import distribute_initial_blocks
+from meshd.core.state.addresses.grants import GrantId, grant_item
+from meshd.core.state.addresses.layout import Layout, Prefix
+from meshd.core.state.addresses.successors import successor_of_forgotten
+from meshd.core.state.networks.added_subnets import plan_addition, space_size, with_added_subnets
+from meshd.core.state.networks.request import check_addable, check_labels
+from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.features.networks import networks, peer_waits
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.messages import SubnetAsk
+from meshd.model import Grant, HostId, Item, Kind, Network, Subnet
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+
+
+class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of PATCH /v1/networks/NAME. ``labels`` are added, replacing labels with the same key."""
+
+    add_subnets: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    remove_labels: tuple[str, ...] = ()
+
+
+async def update_network(
+    cluster: Cluster, grant_requests: GrantRequests, name_or_id: str, wanted: NetworkUpdate
+) -> Item:
+    """Update a network and return it. Subnets and labels that it already has are not an error.
+
+    Raises BadRequest, NotFound, Conflict (subnets overlap, the network is being removed, or its creator and
+    successors were forgotten) or Unavailable (the creator is unreachable, or a disk error).
+    """
+    if wanted == NetworkUpdate():
+        raise BadRequest("nothing to change", "specify a subnet to add, or labels to set or remove")
+    if wanted.gateways and not wanted.add_subnets:
+        hint = "a subnet's gateway is chosen when the subnet is added"
+        raise BadRequest("a gateway was given without a subnet", hint)
+    if name_or_id in networks.UNMANAGED:
+        raise BadRequest(f"network {name_or_id} cannot be changed: it has neither addresses nor labels")
+    item = networks.resolve(cluster, name_or_id)
+    network = networks.facts(item)
+    if network.removing:
+        raise Conflict(f"network {network.name} is being removed", "choose another network")
+    labels = _labels(network, wanted)
+    prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
+    adds_subnets = not _has_subnets(network, prefixes, wanted.gateways)
+    if adds_subnets:
+        await add(cluster, grant_requests, item, prefixes, wanted.gateways)
+    if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
+        async with cluster.locks.network_create_lock:
+            labels = _labels(networks.facts(_stored(cluster, item)), wanted)
+            await cluster.writer.commit([next_record(cluster, item, labels=labels)])
+    if adds_subnets and networks.is_local(item):
+        await cluster.reconciler.settled()
+    return networks.by_id(cluster, item.id)
+
+
+def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
+    """Return whether the network already has these subnets.
+
+    Raises BadRequest for an invalid gateway, and Conflict if the subnets have different gateways.
+    """
+    there = {subnet.cidr: subnet.gateway for subnet in network.subnets}
+    if not {str(prefix) for prefix in prefixes} <= there.keys():
+        return False
+    for prefix, gateway in choose_gateways(prefixes, gateways).items() if gateways else ():
+        if str(gateway) != there[str(prefix)]:
+            what = (
+                f"network {network.name} already has subnet {prefix}; its gateway is {there[str(prefix)]}, "
+                f"not {gateway}"
+            )
+            raise Conflict(what, "a subnet's gateway cannot be changed")
+    return True
+
+
+def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
+    """Return the labels after the change. Raises BadRequest."""
+    gone = {*wanted.remove_labels}
+    labels = {key: value for key, value in network.labels.items() if key not in gone} | wanted.labels
+    check_labels(labels)
+    return labels
+
+
+def next_record(cluster: Cluster, item: Item, **fields: object) -> Item:
+    """Build the network's next record, with ``fields`` replaced."""
+    now = _stored(cluster, item)
+    version = edits.update(now, cluster.me, cluster.clock.wall_ms())
+    body = msgspec.structs.replace(networks.facts(now), **fields)
+    return edits.with_ancestry(now, Item(now.kind, now.id, version, body))
+
+
+def _stored(tables: Tables, item: Item) -> Item:
+    now = tables.store.get(item.kind, item.id)
+    if now is None or now.dead or networks.facts(now).removing:
+        raise Conflict(f"network {networks.facts(item).name} was removed meanwhile; nothing was changed")
+    return now
+
+
+async def add(
+    cluster: Cluster,
+    grant_requests: GrantRequests,
+    item: Item,
+    prefixes: list[Prefix],
+    gateways: tuple[str, ...],
+    *,
+    alone: bool = False,
+) -> None:
+    """Add subnets to a network, or ask the host that created the network to add them.
+
+    An invalid request is rejected without asking that host. ``alone`` means that no other host knows the
+    network, so subnets are added even if this host's state may be outdated.
+    """
+    if networks.is_local(item):
+        async with cluster.locks.network_create_lock:
+            now = _stored(cluster, item)
+            opens = _plan_subnets(cluster, now, prefixes, gateways)
+            body = networks.facts(now)
+            version = now.version._replace(counter=now.version.counter + 1)
+            wider = msgspec.structs.replace(body, subnets=body.subnets + opens)
+            await cluster.writer.commit([Item(now.kind, now.id, version, wider)])
+        return
+    _plan_subnets(cluster, item, prefixes, gateways)
+    opener = reachable_subnet_adder(cluster, item)
+    if opener == cluster.me:
+        await _open(cluster, item, prefixes, gateways, alone=alone)
+    else:
+        await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
+
+
+def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
+    """Return the one host that may add subnets to a cluster-wide network.
+
+    Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
+    """
+    last, network = tables.grants.last_root(item.id), networks.facts(item).name
+    if last is None:
+        what = f"this host does not know yet which host created network {network}"
+        raise Unavailable(what, "retry once this host has synced with the other hosts")
+    opener = _subnet_adder(tables, last)
+    if opener is None:
+        name = tables.host_name(last[1].owner)
+        what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
+        hint = "create another network; a container can be attached to both"
+        raise Conflict(f"{what}: subnets can no longer be added to the network", hint)
+    if opener not in tables.alive():
+        name = tables.host_name(opener)
+        raise Unavailable(
+            f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
+            f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
+            f"twice; if it is permanently off: {shell.forget(name)}",
+        )
+    return opener
+
+
+def _subnet_adder(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
+    """Return the host that may add subnets to a network: its creator, or else the creator's successor."""
+    key, grant = last
+    if grant.owner not in tables.forgotten:
+        return grant.owner
+    return successor_of_forgotten(tables.grants, key, tables.forgotten)
+
+
+def _plan_subnets(
+    tables: Tables, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
+) -> tuple[Subnet, ...]:
+    network = networks.facts(item)
+    check_addable(network, prefixes, tables.claims, tables.hosts, tables.me)
+    return plan_addition(item.id, network, prefixes, gateways)
+
+
+async def _open(
+    cluster: Cluster,
+    item: Item,
+    prefixes: list[Prefix],
+    gateways: tuple[str, ...],
+    *,
+    alone: bool = False,
+    asked: bool = False,
+) -> Item:
+    """Add subnets as the network's creator, share them among the live hosts, and return their first grant.
+
+    If the creator was forgotten, its successor writes that grant in the creator's name, and takes over the
+    new addresses at once. ``asked`` means that another host requested the subnets. The grant is then signed
+    on that host's behalf.
+    """
+    async with cluster.locks.network_create_lock:
+        last = cluster.grants.last_root(item.id)
+        if (
+            last is not None
+            and last[1].owner in cluster.forgotten
+            and await peer_waits.awaited_for_takeover(cluster.node, cluster.gossip, cluster.clock)
+        ):
+            what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
+            raise peer_waits.not_taken_over(cluster, cluster.node, f"no subnet can be added: {what}")
+        if not alone:
+            await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+            networks.check_gives_addresses(cluster.alarms, "no subnet can be added")
+        item = networks.with_granted_subnets(cluster, _stored(cluster, item))
+        opens = _plan_subnets(cluster, item, prefixes, gateways)
+        last = cluster.grants.last_root(item.id)
+        if last is None or _subnet_adder(cluster, last) != cluster.me:
+            raise Conflict("only the host that created a network, or its successor, can add subnets to it")
+        creator, me = last[1].owner, cluster.me
+        size, start = space_size(opens), opens[0].start
+        root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
+        wider = Layout.build(item.id, with_added_subnets(networks.facts(item), [root]))
+        space = wider.space_at(start)
+        if space is None:
+            raise ValueError("the subnet has no address space")
+        made = grant_item(root)
+        taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
+        shares = distribute_initial_blocks([made, *taken_over][-1], space, networks.grant_recipients(cluster))
+        await cluster.writer.commit(
+            [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
+        )
+    return made
+
+
+async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
+    """Add the subnets that another host requests, and return the grant that adds them.
+
+    If the subnets already exist, the host is repeating a request whose answer was lost, and gets the same
+    grant. Raises BadRequest, Conflict, Unavailable.
+    """
+    item = cluster.store.get(Kind.NETWORK, ask.network)
+    if item is None or item.dead:
+        raise Unavailable("the network is not known here, or was removed")
+    prefixes = parse_subnets(ask.subnets, "add-subnet")
+    for grant in cluster.grants.opened(ask.network):
+        same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
+        if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
+            return grant_item(grant)
+    return await _open(cluster, item, prefixes, ask.gateways, asked=True)

@@ -1,0 +1,116 @@
+"""The API's JSON types for networks, and the functions that fill them in."""
+
+import msgspec
+from msgspec.structs import asdict
+
+from meshd.features.networks import networks
+from meshd.model import Item, text_id
+from meshd.system.agent.cluster import Cluster
+
+
+class NetworkShape(msgspec.Struct, frozen=True):
+    """A network, as listed by ``meshctl network ls``.
+
+    ``state`` is "up", or "removing" if the network was removed but still has endpoints.
+    """
+
+    name: str
+    id: str
+    driver: str
+    scope: str
+    vni: int
+    subnets: list[str]
+    gateways: list[str]
+    mtu: int
+    internal: bool
+    endpoints: int
+    state: str
+
+
+class BlockShape(msgspec.Struct, frozen=True):
+    """A block of a network's addresses.
+
+    ``owner`` is the name of the host that owns it, or null if the block was granted twice and no host may use
+    it. ``free`` is the number of free addresses in it.
+    """
+
+    block: str
+    owner: str | None
+    free: int
+
+
+class NetworkDetail(NetworkShape, frozen=True):
+    """A network, as shown by ``meshctl network inspect``.
+
+    ``created`` is in Unix seconds. ``heirs`` lists the hosts that inherit a forgotten host's addresses if all
+    earlier owners of those addresses are forgotten too.
+    """
+
+    creator: str = ""
+    created: float = 0.0
+    ip_range: list[str] = []
+    exclude: list[str] = []
+    options: dict[str, str] = {}
+    labels: dict[str, str] = {}
+    blocks: list[BlockShape] = []
+    host_access: bool = False
+    broadcast: bool = False
+    heirs: list[str] = []
+
+
+def all_networks(cluster: Cluster) -> list[NetworkShape]:
+    """List all networks: ``none`` and ``host`` first, then the rest by name."""
+    fixed = [_unmanaged(name) for name in networks.UNMANAGED]
+    found = [_network(cluster, item) for item in networks.live(cluster)]
+    return fixed + sorted(found, key=lambda shape: shape.name)
+
+
+def named_network(cluster: Cluster, name_or_id: str) -> NetworkDetail:
+    """Describe a network in detail, given its name or id. Raises NotFound, Conflict."""
+    if name_or_id in networks.UNMANAGED:
+        return NetworkDetail(**asdict(_unmanaged(name_or_id)))
+    return network(cluster, networks.resolve(cluster, name_or_id))
+
+
+def network(cluster: Cluster, item: Item) -> NetworkDetail:
+    """Describe a network in detail."""
+    body = networks.facts(item)
+    gone = cluster.gone()
+    blocks = [
+        BlockShape(found.block, None if found.owner is None else cluster.host_name(found.owner), found.free)
+        for found in networks.blocks(cluster, item)
+    ]
+    return NetworkDetail(
+        **asdict(_network(cluster, item)),
+        creator=cluster.host_name(body.creator),
+        created=body.created_ms / 1000,
+        ip_range=list(body.ip_range),
+        exclude=list(body.exclude),
+        options=dict(body.options),
+        labels=dict(body.labels),
+        blocks=blocks,
+        host_access=body.host_access,
+        broadcast=body.broadcast,
+        heirs=[cluster.host_name(host) for host in cluster.grants.successors(item.id) if host not in gone],
+    )
+
+
+def _unmanaged(name: str) -> NetworkShape:
+    return NetworkShape(name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
+
+
+def _network(cluster: Cluster, item: Item) -> NetworkShape:
+    body = networks.facts(item)
+    return NetworkShape(
+        cluster.networks.display_name(item.id) or body.name,
+        text_id(item.id),
+        body.driver,
+        "host" if networks.is_local(item) else "global",
+        body.vni,
+        [subnet.cidr for subnet in body.subnets],
+        [subnet.gateway for subnet in body.subnets],
+        networks.mtu(cluster, item),
+        body.internal,
+        cluster.endpoints.count_by_host(item.id).total(),
+        "removing" if body.removing else "up",
+    )

@@ -1,0 +1,144 @@
+"""Adds and removes rules and isolations."""
+
+import string
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import trio
+
+from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
+from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.features.networks import networks
+from meshd.features.policy import enforceable, newrules, records, requests, rulehistory, spelling
+from meshd.features.policy.apply.order import Step
+from meshd.features.policy.propagation import Rollout
+from meshd.features.policy.records import Entry, Policies
+from meshd.model import Isolation, Item, NetworkId
+from meshd.system.agent.cluster import Cluster
+
+LIST_THEM = "meshctl policy ls lists the rules and isolations"
+
+
+class Edited(NamedTuple):
+    """The rules or isolations that a command added or removed, and any warnings."""
+
+    entries: Sequence[Entry]
+    changed: bool  # False if the requested rules or isolations already existed
+    warnings: list[str]
+
+
+class Editor:
+    """Changes the policy on behalf of this host's operator. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+        self._cluster, self._policies = cluster, policies
+        self.lock = trio.Lock()
+        """Serialises policy changes: held from a change's validation until all hosts confirm the change."""
+
+    async def isolate(
+        self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool, reject: bool = False
+    ) -> Edited:
+        """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
+        async with self.lock:
+            item = networks.resolve(self._cluster, network)
+            facts, policy = networks.facts(item), self._policies.of(item.id)
+            wanted = requests.isolations_of(
+                item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit, reject=reject
+            )
+            new = tuple(each for each in wanted if not self._is_live(each, local=networks.is_local(item)))
+            replaced = tuple(
+                other
+                for other in map(requests.other_mode, wanted)
+                if records.id_of(other) in policy.isolations
+            )
+            ids = policy.isolations.keys() | map(records.id_of, new)
+            requests.check_counts(facts.name, 0, len(ids) - len(replaced))
+            if new:
+                await enforceable.check_isolation(self._cluster, item.id, facts)
+            added = tuple(wanted) if self._cluster.may_miss_edits else new
+            warnings = await self._take(item, Step(add=added), Step(remove=replaced))
+        return Edited(wanted, bool(new or replaced), warnings)
+
+    async def allow(
+        self,
+        network: str,
+        source: str,
+        destination: str,
+        ports: Sequence[str],
+        exceptions: Sequence[str] = (),
+    ) -> Edited:
+        """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
+        async with self.lock:
+            item = networks.resolve(self._cluster, network)
+            facts, policy = networks.facts(item), self._policies.of(item.id)
+            asked = requests.rule_of(item.id, source, destination, ports, exceptions)
+            rule = spelling.existing(asked, policy.rules, policy.services)
+            if records.id_of(rule) in policy.rules:
+                if self._cluster.may_miss_edits:
+                    await self._cluster.writer.commit(
+                        self.records_of(Step(add=(rule,)), local=networks.is_local(item))
+                    )
+                return Edited([rule], False, spelling.keyword_warning(asked, rule))
+            requests.check_enforceable(facts)
+            newrules.check(self._cluster, facts, [rule])
+            requests.check_counts(facts.name, len(policy.rules) + 1, 0)
+            return Edited([rule], True, await self._take(item, Step(add=(rule,))))
+
+    async def remove(self, id_prefix: str) -> Edited:
+        """Remove a rule or an isolation. Raises BadRequest, NotFound, Conflict, Unavailable."""
+        start = id_prefix.lower()
+        if len(start) < ID_PREFIX_MIN_CHARS or not set(start) <= set(string.hexdigits):
+            what = f"{id_prefix[:80]!r} is not an id, which has at least {ID_PREFIX_MIN_CHARS} hex digits"
+            raise BadRequest(what, LIST_THEM)
+        async with self.lock:
+            found = [entry for id_, entry in self.entries() if id_.hex().startswith(start)]
+            if not found:
+                raise NotFound(f"there is no rule or isolation {id_prefix[:80]}", LIST_THEM)
+            if found[1:]:
+                raise Conflict(
+                    f"{len(found)} ids begin with {id_prefix}", "meshctl policy ls -o json has whole ids"
+                )
+            item = networks.by_id(self._cluster, found[0].network)
+            return Edited(found, True, await self._take(item, Step(remove=tuple(found))))
+
+    def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
+        """Yield (id, isolation or rule) for ``network`` or, if it is None, for all existing networks."""
+        for id_, policy in self._policies.networks.items():
+            if id_ in self._cluster.networks and network in (None, id_):
+                yield from policy.isolations.items()
+                yield from policy.rules.items()
+
+    def records_of(self, step: Step, *, local: bool, now_ms: int | None = None) -> list[Item]:
+        """Build the records for the rules and isolations that ``step`` adds, and tombstones for removals.
+
+        Pass the same ``now_ms`` for all steps of a command. Otherwise, if two hosts replace an isolation in
+        opposite directions, both removals could win and leave the endpoints open.
+        """
+        me, now_ms = self._cluster.me, now_ms or self._cluster.clock.wall_ms()
+        items = [
+            records.entry_record(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
+            for each in step.add
+        ]
+        ending = {records.id_of(each): each for each in step.remove}
+        staying: list[Item] = []
+        if isolation := next((each for each in step.remove if isinstance(each, Isolation)), None):
+            others = self._policies.of(isolation.network).isolations.items()
+            stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
+            staying = [item for item in stored if item is not None]
+        stored = (self._stored(each, local=local) for each in ending.values())
+        items += [records.tombstone(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
+        return [record for item in items for record in rulehistory.split(item)]
+
+    async def _take(self, network: Item, *steps: Step) -> list[str]:
+        rollout, now_ms = Rollout(self._cluster), self._cluster.clock.wall_ms()
+        for step in steps:
+            await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
+        return rollout.warnings()
+
+    def _stored(self, entry: Entry, *, local: bool) -> Item | None:
+        item = self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
+        return None if item is None else rulehistory.with_history(self._cluster, item)
+
+    def _is_live(self, entry: Entry, *, local: bool) -> bool:
+        item = self._stored(entry, local=local)
+        return item is not None and not item.dead and records.is_same(entry, item.body)

@@ -1,0 +1,324 @@
+"""Connects network policy to the daemon: records, nftables tables, routes, queries and events."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar
+
+from meshd.core.plan import names
+from meshd.core.state.internet import host_addresses
+from meshd.core.state.rulings import Flow, Ruling
+from meshd.core.state.store import Change
+from meshd.features.base import Feature, LazyPart, Metric
+from meshd.features.dns.records import StaticNames
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.policy import barrier, domains, enforceable, newrules, propagation, records, requests
+from meshd.features.policy.apply.context import ApplyContext
+from meshd.features.policy.connections import Connections
+from meshd.features.policy.context import PolicyContext
+from meshd.features.policy.domains import DomainRules
+from meshd.features.policy.editor import Editor
+from meshd.features.policy.enforce import Enforcer
+from meshd.features.policy.handover import Handover, at_stop
+from meshd.features.policy.kubeproxy import KubeProxy
+from meshd.features.policy.ledger import Ledger
+from meshd.features.policy.others import OtherPolicy
+from meshd.features.policy.recorder import Recorder
+from meshd.features.policy.records import Policies
+from meshd.features.policy.served import owner_labels, served
+from meshd.features.policy.tracker import Tracker
+from meshd.features.policy.twins import Merger
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.declarations import Declarations
+from meshd.features.services.spec import settings_of
+from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.events import EventBus
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.query import Handler
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+if TYPE_CHECKING:
+    from meshd.features.clients.context import ClientContext
+    from meshd.features.policy.kubeservices import Call
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.policy.routes import ROUTES
+
+    return ROUTES
+
+
+@on_demand
+async def _apply_routes() -> Sequence[Route]:
+    from meshd.features.policy.apply.routes import ROUTES
+
+    return ROUTES
+
+
+class PolicyFeature(Feature):
+    """Stores isolations and rules, and enforces them for this host's endpoints."""
+
+    routes = (Deferred(("/v1/policy",), _routes), Deferred(("/v1/apply", "/v1/export"), _apply_routes))
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        static_names: StaticNames,
+        adoption: Adoption,
+        service_ctx: ServiceContext,
+        declarations: Declarations,
+        clients: LazyPart["ClientContext"],
+        other: OtherPolicy,
+    ) -> None:
+        self.other = other
+        self.cluster = cluster
+        self.tables: Tables = cluster
+        self.adoption = adoption
+        self.data_plane = service_ctx.data_plane
+        self.policies = policies = Policies()
+        self.editor = Editor(cluster, policies)
+        self.enforcer = Enforcer(cluster, policies)
+        self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
+        self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules, other)
+        self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
+        self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
+        self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
+        self.handover = Handover()
+        self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
+        self.apply_ctx = ApplyContext(
+            cluster,
+            cluster_lock,
+            self.editor,
+            self.policy_ctx,
+            service_ctx,
+            declarations,
+            static_names,
+            clients,
+        )
+        resolver.listeners.append(self.enforcer.tables.set_resolvers)
+        resolver.directory.watch_of = self.domain_rules.watch_of
+
+    @on_demand
+    async def judge(self, flow: Flow) -> Ruling | None:
+        """Give `meshctl trace` the policy's verdict on a flow."""
+        from meshd.features.policy.scenes import judge_flow
+
+        return await judge_flow(self.policy_ctx, flow)
+
+    @on_demand
+    async def judge_call(self, call: "Call", source: str) -> Ruling:
+        """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
+        from meshd.features.policy.scenes import judge_call
+
+        found, remedy = await judge_call(self.policy_ctx, self.other, call, source)
+        return Ruling(found.allowed, found.reason, remedy)
+
+    metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
+        Metric(
+            "policy_denied_packets",
+            "Packets of this host's isolated endpoints that no rule allowed: dropped, or only audited.",
+            lambda policy: _denied_packets(policy.enforcer),
+            ("direction", "verdict"),
+            counter=True,
+        ),
+        Metric(
+            "policy_entries",
+            "Isolations and rules that this host knows.",
+            lambda policy: _entries(policy.cluster, policy.policies),
+            ("kind",),
+        ),
+    )
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the records, and keep the policy's nftables tables current."""
+        yield self._record_hooks()
+        yield self._enforcement_hooks()
+        yield Hooks(
+            rulesets=[self.ledger],
+            index=dict.fromkeys(records.KINDS, self.ledger.follow),
+            on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), self.ledger.network_changed),
+        )
+        yield self._outside_hooks()
+        yield Hooks(
+            rulesets=[self.kube_proxy],
+            index={
+                Kind.ENDPOINT: lambda change: self.kube_proxy.endpoint_changed(change.key.id),
+                Kind.NETWORK: lambda change: self.kube_proxy.network_changed(change.key.id),
+            },
+        )
+        yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table], on_stop=[self._hand_over])
+
+    async def _hand_over(self) -> None:
+        await at_stop(self.cluster.reconciler, self.enforcer, self.ledger, self.handover)
+
+    async def _delete_handover_table(self) -> None:
+        """As a task, this runs once the policy's own rules are in the kernel."""
+        self.handover.put("all", {})
+
+    def _record_hooks(self) -> Hooks:
+        """Follow the records, merge those of twins, and answer other hosts."""
+        cluster, policies, recorder, merger = self.cluster, self.policies, self.recorder, self.merger
+
+        def entry_changed(change: Change) -> None:
+            _publish(cluster, cluster.events, change)
+            merger.record_changed(change)
+
+        def index_service(change: Change) -> None:
+            if isinstance(now := change.body, Service):
+                policies.put_service(
+                    now.network,
+                    now.name,
+                    served(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
+                )
+            elif isinstance(gone := change.former, Service):
+                policies.put_service(gone.network, gone.name, None)
+
+        async def programmed() -> str:
+            await self.data_plane.settled()
+            await cluster.reconciler.settled()
+            error = self.enforcer.tables.error
+            return "" if error is None else error.what
+
+        return Hooks(
+            index={
+                **dict.fromkeys(records.KINDS, policies.follow),
+                **dict.fromkeys((Kind.SERVICE, Kind.LOCAL_SERVICE), index_service),
+            },
+            on_record={
+                **dict.fromkeys(records.KINDS, entry_changed),
+                **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.SERVICE), merger.record_changed),
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), recorder.endpoint_changed),
+            },
+            tasks=[recorder.run, merger.run],
+            jobs=[
+                Job(partial(enforceable.update_alarms, cluster, cluster.alarms, policies)),
+                Job(partial(barrier.update_alarm, cluster.reconciler, cluster.alarms)),
+                Job(recorder.read, polls=lambda: recorder.in_use),
+            ],
+            queries=[
+                propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
+                enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
+                Deferred(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
+            ],
+        )
+
+    @on_demand
+    async def _diagnosis_handlers(self) -> list[Handler]:
+        from meshd.features.policy import denied, kubeservices
+
+        cluster = self.cluster
+        return [
+            kubeservices.QUERY.answered_by(partial(kubeservices.answer, cluster.kernel)),
+            denied.QUERY.answered_by(
+                partial(denied.answer, cluster, cluster.clock, self.policies, self.recorder)
+            ),
+        ]
+
+    def _enforcement_hooks(self) -> Hooks:
+        """Feed record changes to the policy's nftables table."""
+        cluster, enforcer = self.cluster, self.enforcer
+        tables = enforcer.tables
+        table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
+        copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
+        tables.restore, tracker = copy.starting, Tracker(cluster.reconciler, tables, copy)
+        tables.unadopted = lambda: {
+            port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
+        }
+
+        def endpoint_changed(change: Change) -> None:
+            for network in {
+                each.network for each in (change.former, change.body) if isinstance(each, Endpoint)
+            }:
+                tables.endpoint_changed(change.key.id, network)
+            if isinstance(former := change.former, Endpoint):
+                now = change.body
+                if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
+                    port = names.veth(change.key.id) if former.host == cluster.me else ""
+                    tracker.endpoint_ended({*former.ips}, port)
+
+        def attachment_changed(change: Change) -> None:
+            tables.endpoint_changed(change.key.id, None)
+
+        def network_changed(change: Change) -> None:
+            tables.network_changed(change.key.id)
+
+        def grant_changed(change: Change) -> None:
+            if isinstance(grant := change.body or change.former, Grant):  # a grant may add a subnet
+                tables.network_changed(grant.network)
+
+        def isolation_changed(change: Change) -> None:
+            if change.item is not None and isinstance(change.item.body, Isolation):
+                tables.recorded.add(change.item.body.network)
+                tables.release_lost()
+
+        return Hooks(
+            rulesets=[tables],
+            index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
+            on_record={
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
+                **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), network_changed),
+                Kind.ATTACHMENT: attachment_changed,
+                Kind.GRANT: grant_changed,
+            },
+            tasks=[enforcer.start, tracker.run],
+            jobs=[Job(enforcer.maintain, polls=lambda: self.policies.networks)],
+        )
+
+    def _outside_hooks(self) -> Hooks:
+        """Keep the addresses behind the selectors ``domain:NAME`` and ``internet`` current."""
+        cluster, rules, tables = self.cluster, self.domain_rules, self.enforcer.tables
+        tables.lookups, rules.on_change = rules.lookups, tables.lookups_changed
+        tables.host_addresses = lambda: host_addresses(cluster.hosts.values())
+
+        def endpoint_changed(change: Change) -> None:
+            if isinstance(endpoint := change.body or change.former, Endpoint) and endpoint.host == cluster.me:
+                rules.endpoint_changed(change.key.id)
+
+        return Hooks(
+            on_record={
+                **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
+                Kind.ATTACHMENT: lambda change: rules.endpoint_changed(change.key.id),
+                **dict.fromkeys((Kind.HOST, Kind.FORGOTTEN), lambda _: tables.hosts_changed()),
+            },
+            jobs=[
+                Job(rules.expire, polls=lambda: rules.lookups),
+                Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
+                Job(lambda: newrules.update_alarm(cluster, cluster.alarms, self.policies)),
+            ],
+            queries=[domains.QUERY.answered_by(rules.answer)],
+        )
+
+
+def _publish(tables: Tables, events: EventBus, change: Change) -> None:
+    """Publish the event for a rule or an isolation that was added or removed."""
+    entry = change.body or change.former
+    if not isinstance(entry, (Rule, Isolation)) or (change.body and change.former):
+        return
+    id_, text = text_id(change.key.id), requests.describe_entry(entry)
+    network = tables.networks.display_name(entry.network) or text_id(entry.network)
+    what = "rule" if isinstance(entry, Rule) else "isolation"
+    if change.body:
+        events.publish("policy-added", network=network, id=id_, entry=what, text=text)
+    else:
+        events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
+
+
+def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:
+    totals = enforcer.totals().items()
+    return {(direction, "audit" if audit else "dropped"): packets for (direction, audit), packets in totals}
+
+
+def _entries(tables: Tables, policies: Policies) -> dict[str, int]:
+    live = [policy for id_, policy in policies.networks.items() if id_ in tables.networks]
+    return {
+        "isolation": sum(len(policy.isolations) for policy in live),
+        "rule": sum(len(policy.rules) for policy in live),
+    }

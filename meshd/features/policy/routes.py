@@ -1,0 +1,190 @@
+"""The API's routes for network policy."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from meshd.features.networks import networks
+from meshd.features.policy import denied, records, scenes, spelling
+from meshd.features.policy.context import PolicyContext
+from meshd.features.policy.decide import EGRESS
+from meshd.features.policy.editor import Edited, Editor
+from meshd.features.policy.others import OtherPolicy
+from meshd.features.policy.records import Entry, Policies
+from meshd.model import Rule
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import SWITCH, Call, CreateResult, Query, Route
+
+Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+FROM_TO = {"source": "from", "destination": "to", "exceptions": "except"}
+
+NETWORK = Query("network", "Only this network.")
+TEST = (
+    Query("from", "The selector of the side that opens the connection.", required=True),
+    Query("to", "The selector of the other side.", required=True),
+    Query("port", "PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. By default, all traffic."),
+    Query("network", "The network, if the two selectors share several."),
+)
+FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
+
+
+class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The endpoints to isolate. If neither direction is true, ingress is isolated."""
+
+    network: Text
+    select: Text = "*"
+    ingress: bool = False
+    egress: bool = False
+    audit: bool = False
+    reject: bool = False
+
+
+class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
+    """A rule. Each port is PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. Without ports, it allows all.
+
+    ``except`` lists the addresses or CIDRs that the selector internet leaves out.
+    """
+
+    network: Text
+    source: Text
+    destination: Text
+    ports: tuple[Text, ...] = ()
+    exceptions: tuple[Text, ...] = ()
+
+
+class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
+    """An isolation or a rule. Only isolations have ``select``, ``direction``, ``audit`` and ``reject``."""
+
+    id: str
+    network: str
+    kind: Literal["isolation", "rule"]
+    select: str | None = None
+    direction: Literal["ingress", "egress"] | None = None
+    audit: bool | None = None
+    source: str | None = None
+    destination: str | None = None
+    ports: list[str] | None = None
+    exceptions: list[str] | None = None
+    reject: bool | None = None
+
+
+class PolicyChange(msgspec.Struct, frozen=True):
+    """The rules or isolations that a request added, or that already existed.
+
+    ``warnings`` name hosts where they may not be in force. ``notes`` name selectors that match nothing.
+    """
+
+    entries: list[PolicyEntry]
+    warnings: list[str]
+    notes: list[str] = []
+
+
+class PolicyRemoval(msgspec.Struct, frozen=True):
+    """The result of removing a rule or an isolation."""
+
+    removed: bool
+    warnings: list[str]
+
+
+def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
+    id_, network = (
+        records.id_of(entry).hex(),
+        tables.networks.display_name(entry.network) or entry.network.hex(),
+    )
+    if isinstance(entry, Rule):
+        source, to, exceptions = spelling.of_rule(entry, policies.of(entry.network).services)
+        return PolicyEntry(
+            id_,
+            network,
+            "rule",
+            source=source,
+            destination=to,
+            ports=[*entry.ports],
+            exceptions=[*exceptions],
+        )
+    return PolicyEntry(
+        id_,
+        network,
+        "isolation",
+        entry.selector,
+        "egress" if entry.egress else "ingress",
+        entry.audit,
+        reject=entry.reject,
+    )
+
+
+def _made(tables: Tables, policies: Policies, edited: Edited) -> CreateResult[PolicyChange]:
+    notes = scenes.notes_on(tables, policies, edited.entries)
+    shown = [_show(tables, policies, each) for each in edited.entries]
+    return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
+
+
+def _network(tables: Tables, call: Call) -> bytes | None:
+    name = call.request.query.get("network")
+    return None if name is None else networks.resolve(tables, name).id
+
+
+async def _list_policy(tables: Tables, policies: Policies, editor: Editor, call: Call) -> list[PolicyEntry]:
+    """List the isolations and rules."""
+    found = [_show(tables, policies, entry) for _, entry in editor.entries(_network(tables, call))]
+    return sorted(
+        found,
+        key=lambda each: (
+            each.network, each.kind, each.select or each.destination, each.source, each.ports,
+            each.direction == EGRESS,
+        ),
+    )  # fmt: skip
+
+
+async def _isolate_endpoints(
+    tables: Tables, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
+) -> CreateResult[PolicyChange]:
+    """Isolate endpoints, so that only rules let their traffic pass."""
+    edited = await editor.isolate(
+        body.network,
+        body.select,
+        ingress=body.ingress,
+        egress=body.egress,
+        audit=body.audit,
+        reject=body.reject,
+    )
+    return _made(tables, policies, edited)
+
+
+async def _add_rule(
+    tables: Tables, policies: Policies, editor: Editor, call: Call, body: AllowRequest
+) -> CreateResult[PolicyChange]:
+    """Allow connections from one selector to another."""
+    edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
+    return _made(tables, policies, edited)
+
+
+async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
+    """Remove a rule or an isolation, given its id or the start of it."""
+    return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
+
+
+async def _test_policy(policy_ctx: PolicyContext, other: OtherPolicy, call: Call) -> scenes.Judgement:
+    """Judge a flow by the policy, without sending a packet."""
+    source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
+    return await scenes.judge_with_lookups(
+        policy_ctx, other, source, destination, port, network, future=call.switch("future")
+    )
+
+
+async def _list_denied(
+    cluster: Cluster, policies: Policies, other: OtherPolicy, call: Call
+) -> denied.Denials:
+    """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
+    return await denied.collect(cluster, policies, other, _network(cluster, call))
+
+
+ROUTES = (
+    Route("GET", "/v1/policy", _list_policy, query=(NETWORK,)),
+    Route("POST", "/v1/policy/isolations", _isolate_endpoints, "policy-isolate"),
+    Route("POST", "/v1/policy/rules", _add_rule, "policy-allow"),
+    Route("DELETE", "/v1/policy/entries/{id}", _remove_policy_entry, "policy-remove"),
+    Route("GET", "/v1/policy/test", _test_policy, query=(*TEST, FUTURE)),
+    Route("GET", "/v1/policy/denied", _list_denied, query=(NETWORK,)),
+)

@@ -1,0 +1,403 @@
+"""Merges empty twins into the network that has kept their name, and reports the others (networks/twins.py).
+
+The result is as if all commands had been given for one network: the keeper gets the twin's rules,
+isolations, services and labels. Only the arbiter of the cluster-wide locks merges. It first syncs with the
+hosts that own addresses of the twin, which may only look empty while endpoint records are on their way.
+
+A host that was unreachable may still bring policy or services of a merged twin, which are then copied too.
+"""
+
+import ipaddress
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.node import Node
+from meshd.core.state import edits
+from meshd.core.state.networks.lan import user_options
+from meshd.core.state.store import Change
+from meshd.errors import MeshdError, Unavailable
+from meshd.features.networks import twins
+from meshd.features.networks.removal import remove_network
+from meshd.features.networks.twins import Pair
+from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.policy import enforceable, records, requests
+from meshd.features.policy.editor import Editor
+from meshd.features.policy.propagation import Rollout
+from meshd.features.policy.records import Policies
+from meshd.features.policy.rules import expand
+from meshd.features.policy.selectors import Form
+from meshd.features.services import manage, spec
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.table import ServiceTable, service_id
+from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, Service, text_id
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.events import EventBus
+from meshd.system.agent.peers import Peers
+from meshd.system.agent.tables import Tables
+
+log = structlog.get_logger("meshd.policy")
+
+# The interval between rounds while there are twins. The first round waits too, so that the commands that have
+# just created a twin can finish.
+ROUND_S = 2.0
+RETRY_ROUNDS = 4  # a failed merge is tried again after this many rounds
+RETRY_ROUNDS_MAX = 256  # each further failure doubles the pause, up to this many rounds
+PATIENT_ROUNDS = 10  # a twin that could be merged is reported only after this many rounds
+SYNC_S = 15.0
+SYNCS_AT_ONCE = 8
+
+TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
+
+
+def warnings(tables: Tables, service_table: ServiceTable, policies: Policies) -> list[str]:
+    """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
+    return [
+        f"{tables.networks.display_name(pair.twin)} is left out: "
+        + _alarm(tables, pair, why_unmergeable(tables, service_table, policies, pair)).text
+        for pair in twins.pairs(tables)
+    ]
+
+
+def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
+    """Return why a twin cannot be merged into its keeper, or "" if it can."""
+    twin, keeper = (tables.networks[id_] for id_ in pair)
+    if any(tables.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
+        return "one of them is a bridge network of this host"
+    if twin.removing:
+        return "it is being removed, but still has endpoints"
+    if tables.has_containers(pair.twin):
+        return "both have endpoints"
+    if setting := twins.lost_protection(twin, keeper):
+        return f"it is {setting}, and {keeper.name} is not"
+    if _may_have_stopped_containers(tables, pair):
+        return "it has other subnets, which stopped containers may still need"
+    policy = policies.of(pair.twin)
+    try:
+        if policy.isolations or policy.rules:
+            requests.check_enforceable(keeper)
+        for service in _operator_services(service_table.on(pair.twin).values()):
+            settings, other = spec.settings_of(service), service_table.named(pair.keeper, service.name)
+            spec.check_network(keeper, settings)
+            if other is not None and spec.settings_of(other) != settings:
+                return f"both have a service {service.name}, with different settings"
+    except MeshdError as error:
+        return error.cause
+    if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
+        return f"a rule names {prefix}, which is in a subnet that only one of them has"
+    if tables.has_containers(pair.keeper) and _has_old_policy(tables, pair):
+        return f"it has policy that may be from an earlier version of meshd, which {keeper.name} lacks"
+    if away := twins.owners(tables, pair.twin).difference(tables.alive()):
+        return f"it may have endpoints on {tables.host_names(away)} (unreachable)"
+    return ""
+
+
+def _operator_services(services: Iterable[Service]) -> list[Service]:
+    """Leave out the services that containers declare: those follow their containers."""
+    return [service for service in services if service.manual or not service.label]
+
+
+def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> Iterator[str]:
+    """Yield the CIDRs in rules that select endpoints on one of two networks, but not on the other."""
+    differing = {subnet.cidr for subnet in one.subnets} ^ {subnet.cidr for subnet in other.subnets}
+    subnets = [*map(ipaddress.ip_network, differing)]
+    for permit in (permit for rule in rules if subnets for permit in expand(rule, {})):
+        for end in (permit.source, permit.destination):
+            if end.form is Form.PREFIX:
+                prefix = ipaddress.ip_network(end.value)
+                if any(prefix.overlaps(each) and prefix.prefixlen >= each.prefixlen for each in subnets):
+                    yield end.value
+
+
+def _has_old_policy(tables: Tables, pair: Pair) -> bool:
+    """Return whether a twin has rules or isolations from an earlier version of meshd that its keeper lacks.
+
+    Earlier versions never merged, so such a twin may be long forgotten. A rule does not show which version
+    wrote it, so rules count as old unless this version has isolated something on the twin.
+    """
+    stored = (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION))
+    own = [item for item in stored if getattr(item.body, "network", None) == pair.twin]
+    has_new_isolation = any(map(edits.has_ancestry, own))
+    for item in own:
+        body = item.body
+        is_new = has_new_isolation if isinstance(body, Rule) else edits.has_ancestry(item)
+        if isinstance(body, records.Entry) and not is_new:
+            id_ = records.id_of(msgspec.structs.replace(body, network=pair.keeper))
+            if (there := tables.store.get(item.kind, id_)) is None or there.dead:
+                return True
+    return False
+
+
+def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
+    """Return whether a twin has had endpoints, and has a subnet that its keeper lacks.
+
+    A Docker network is bound to its subnets, and only its own host knows of it (docker/binding.py).
+    """
+    twin, keeper = ({(each.cidr, each.gateway) for each in tables.networks[id_].subnets} for id_ in pair)
+    return bool(twin - keeper and tables.usage.of(pair.twin).released)
+
+
+def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
+    name, shown = tables.networks[pair.keeper].name, tables.networks.display_name(pair.twin)
+    summary = f"two networks are called {name}, and {shown} is not merged into {name}"
+    summary += f": {why}" if why else " yet"
+    if tables.has_containers(pair.twin):
+        hint = f"their endpoints cannot reach each other, so move those of {shown} to {name}; to list them"
+        remedy = shell.meshctl("endpoint", "ls", "--network", text_id(pair.twin))
+    else:
+        hint = f"add the policy and services that you need to {name}, then remove {shown}"
+        remedy = shell.meshctl("network", "rm", text_id(pair.twin))
+    return TWINS(summary, hint, remedy=remedy, subject=text_id(pair.twin))
+
+
+class _Failure(NamedTuple):
+    """This host's last failed attempt to merge a twin."""
+
+    why: str = ""
+    pause: int = 0  # the number of rounds between that attempt and the next
+    due: int = 0  # the twin's age, in rounds, at the next attempt
+
+
+class Merger:
+    """Merges and reports twins. There is one per daemon."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        service_ctx: ServiceContext,
+        cluster_lock: ClusterLock,
+        policies: Policies,
+        editor: Editor,
+    ) -> None:
+        self._cluster_lock = cluster_lock
+        self._editor = editor
+        self._policies = policies
+        self._service_ctx = service_ctx
+        self._cluster = cluster
+        self._rounds: dict[NetworkId, int] = {}  # for each twin, the number of rounds since it appeared
+        self._failures: dict[NetworkId, _Failure] = {}
+        self._pause = 0  # the number of rounds before the next attempt
+        self._late = True  # a merged twin may have records that its heir lacks
+        self._wake = trio.Event()
+
+    def record_changed(self, change: Change) -> None:
+        """Notice a new twin, a merged twin, or a record of a merged twin."""
+        network = getattr(change.item and change.item.body, "network", change.key.id)
+        # A new network may be the heir of a twin whose tombstone has arrived first.
+        new = change.key.kind == Kind.NETWORK and change.former is None
+        late = new or twins.heir(self._cluster, network) is not None
+        self._late |= late
+        if late or self._cluster.networks.shared_names:
+            self._wake.set()
+        if change.key.kind == Kind.NETWORK:
+            _announce(self._cluster, self._cluster.events, change)
+
+    async def run(self) -> None:
+        """Run rounds while there is work, until cancelled."""
+        while True:
+            await trio.sleep(ROUND_S)
+            self._wake = trio.Event()
+            await self.round()
+            if not (self._rounds or self._late):
+                await self._wake.wait()
+
+    async def round(self) -> None:
+        """Merge the twins that can be merged, if this host is the arbiter, and update the alarms."""
+        cluster = self._cluster
+        self._late = self._late and bool(_merged(cluster))
+        self._pause -= 1
+        if self._pause <= 0 and self._cluster_lock.arbiter() == cluster.me:
+            if cluster.alarms.allocation_stopped or not await self._work():
+                self._pause = RETRY_ROUNDS
+        elif self._pause <= 0:
+            self._late = self._late and any(_late_records(cluster, cluster.node))
+        self._report()
+
+    async def _work(self) -> bool:
+        """Merge twins and copy late records. Return False if late records remain to be copied."""
+        cluster = self._cluster
+        ready = [
+            pair
+            for pair in twins.pairs(cluster)
+            if self._due(pair)
+            and not why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
+        ]
+        synced = await _sync(
+            cluster, cluster.peers, {host for pair in ready for host in twins.owners(cluster, pair.twin)}
+        )
+        for pair in ready:
+            try:
+                await _merge(cluster, self._service_ctx, self._policies, self._editor, pair, synced)
+            except MeshdError as error:
+                self._back_off(pair.twin, error.cause)
+        late, self._late = self._late, False
+        for pair in {*_late_records(cluster, cluster.node)} if late else ():
+            try:
+                await _copy(cluster, self._service_ctx, self._editor, pair)
+            except MeshdError as error:
+                self._late = True
+                log.warning("a merged network's records were not copied", error=error.what, seldom=True)
+        return not self._late
+
+    def _due(self, pair: Pair) -> bool:
+        return self._rounds.get(pair.twin, 0) >= self._failures.get(pair.twin, _Failure()).due
+
+    def _back_off(self, twin: NetworkId, why: str) -> None:
+        pause = min(2 * self._failures.get(twin, _Failure()).pause or RETRY_ROUNDS, RETRY_ROUNDS_MAX)
+        self._failures[twin] = _Failure(why, pause, self._rounds.get(twin, 0) + pause)
+
+    def _report(self) -> None:
+        cluster, found = self._cluster, [*twins.pairs(self._cluster)]
+        before, self._rounds = self._rounds, {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
+        self._failures = {twin: each for twin, each in self._failures.items() if twin in self._rounds}
+        for twin in before.keys() - self._rounds.keys():
+            cluster.alarms.clear(TWINS, text_id(twin))
+        for pair in found:
+            why = why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
+            if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
+                failure = self._failures.get(pair.twin, _Failure())
+                cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
+
+
+async def _sync(tables: Tables, peers: Peers, hosts: set[HostId]) -> set[HostId]:
+    """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
+    synced, limiter = {tables.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
+
+    async def sync(host: HostId, address: Address) -> None:
+        async with limiter:
+            with trio.move_on_after(SYNC_S):
+                if await peers.streams.exchange(host, address):
+                    synced.add(host)
+
+    async with trio.open_nursery() as nursery:
+        for host in hosts.intersection(tables.alive()) - synced:
+            nursery.start_soon(sync, host, tables.members[host].address)
+    return synced
+
+
+async def _merge(
+    cluster: Cluster,
+    service_ctx: ServiceContext,
+    policies: Policies,
+    editor: Editor,
+    pair: Pair,
+    synced: set[HostId],
+) -> None:
+    """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
+
+    def possible() -> bool:
+        return pair in twins.pairs(cluster) and not why_unmergeable(
+            cluster, service_ctx.service_table, policies, pair
+        )
+
+    if not possible():
+        return
+    if silent := twins.owners(cluster, pair.twin) - synced:
+        raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
+    twin, keeper = (cluster.networks[id_] for id_ in pair)
+    if _copies(cluster, cluster.node, pair, Kind.ISOLATION):
+        await enforceable.check_isolation(cluster, pair.keeper, keeper)
+    if not possible():
+        return
+    if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
+        await update_network(
+            cluster,
+            service_ctx.address_ctx.grant_requests,
+            text_id(pair.keeper),
+            NetworkUpdate(labels=labels),
+        )
+    await _copy(cluster, service_ctx, editor, pair)
+    if possible():
+        await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
+
+
+async def _copy(cluster: Cluster, service_ctx: ServiceContext, editor: Editor, pair: Pair) -> None:
+    """Give the keeper the twin's policy and services, without allowing more at any moment than in the end.
+
+    A rule that names a service would allow all ports while the service is missing, and a published service
+    must not precede the isolations.
+    """
+    async with editor.lock:
+        rollout, services = Rollout(cluster), _missing_services(cluster, pair)
+        names = {service.name for service in services}
+
+        def names_a_service(item: Item) -> bool:
+            return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
+
+        await rollout.commit(
+            [item for item in _copies(cluster, cluster.node, pair, Kind.RULE) if not names_a_service(item)]
+        )
+        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.ISOLATION))
+        for service in services:
+            await rollout.confirm([await manage.copy(service_ctx, service, pair.keeper)])
+        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.RULE))
+
+
+def _copies(tables: Tables, node: Node, pair: Pair, kind: Kind) -> list[Item]:
+    """Build the records that give the keeper the twin's rules or isolations, where those are newer.
+
+    A copy keeps its version, so it never revives an entry that was later removed from the keeper. Tombstones
+    are not copied: a merge never removes a rule or an isolation from the keeper.
+    """
+    copies = []
+    for item in tables.store.live(kind):
+        body = item.body
+        if not isinstance(body, records.Entry) or body.network != pair.twin:
+            continue
+        body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
+        copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
+        if tables.store.is_newer(copy):
+            # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
+            copies.append(node.authority.countersign(copy))
+    return copies
+
+
+def _missing_services(tables: Tables, pair: Pair) -> list[Service]:
+    """List the twin's services that the keeper lacks. After the merge, a removed service stays removed."""
+    bodies = (item.body for item in tables.store.live(Kind.SERVICE))
+    found = []
+    for service in _operator_services(b for b in bodies if isinstance(b, Service) and b.network == pair.twin):
+        there = tables.store.get(Kind.SERVICE, service_id(pair.keeper, service.name))
+        if there is None or (there.dead and pair.twin in tables.networks):
+            found.append(service)
+    return found
+
+
+def _merged(tables: Tables) -> list[Pair]:
+    """List the twins that were merged, each with the live network that stands for it now."""
+    dead = (item.id for item in tables.store.all(Kind.NETWORK) if item.dead)
+    return [Pair(id_, heir) for id_ in dead if (heir := twins.heir(tables, id_))]
+
+
+def _late_records(tables: Tables, node: Node) -> Iterator[Pair]:
+    """Yield the merged twins that have records which their heirs lack."""
+    for pair in _merged(tables):
+        kinds = (Kind.RULE, Kind.ISOLATION)
+        if any(_copies(tables, node, pair, kind) for kind in kinds) or _missing_services(tables, pair):
+            yield pair
+
+
+def _lost_settings(twin: Network, keeper: Network) -> list[str]:
+    """List the settings in which a merged twin differed from its keeper, except automatic ones."""
+    fields = ("driver", "internal", "host_access", "broadcast", "ip_range", "exclude")
+    found = [field.replace("_", "-") for field in fields if getattr(twin, field) != getattr(keeper, field)]
+    return found + sorted({key for key, _ in user_options(twin).items() ^ user_options(keeper).items()})
+
+
+def _announce(tables: Tables, events: EventBus, change: Change) -> None:
+    """Tell the operator that a twin was merged, and which of its settings no longer apply."""
+    twin, heir = change.former, twins.heir(tables, change.key.id)
+    if not isinstance(twin, Network) or heir is None:
+        return
+    keeper, subnets = tables.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
+    text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
+    if lost := _lost_settings(twin, keeper):
+        text += f", which differs in: {', '.join(lost)}"
+    log.warning(text, id=text_id(change.key.id), into=text_id(heir))
+    events.publish("conflict", network=twin.name, text=text)

@@ -1,0 +1,61 @@
+"""Hosts behind NAT, and relays: puts the paths that the gossip core has chosen (node/routes.py) to use."""
+
+from collections.abc import Iterator
+
+from meshd.core.node import RouteChanged, TopologyChanged
+from meshd.core.swim.events import LinkCut
+from meshd.features.base import Feature
+from meshd.features.hosts.reload import Reloaded
+from meshd.features.relays.blockedport import BlockedPort
+from meshd.features.relays.firewalls import RelayFirewall
+from meshd.features.relays.reachability import PathWatch
+from meshd.features.relays.rules import RelayRules
+from meshd.features.relays.upkeep import Upkeep
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+
+
+class RelaysFeature(Feature):
+    """Reaches hosts behind NAT and relayed hosts through the tunnel, and relays for other hosts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._upkeep = Upkeep(cluster)
+        self._rules = RelayRules()
+        self._update_rules()
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the topology and the setting [wireguard] relay, and report the paths that do not work."""
+        cluster, routes = self.cluster, self.cluster.node.routes
+        path_watch = PathWatch(cluster)
+        yield Hooks(
+            on_event={
+                TopologyChanged: self._topology_changed,
+                RouteChanged: path_watch.route_changed,
+                LinkCut: self._upkeep.report_tunnel,
+                Reloaded: self._reloaded,
+            },
+            tasks=[self._upkeep.run],
+            jobs=[
+                Job(path_watch.check, polls=lambda: routes.topology.needs_tunnel),
+                Job(RelayFirewall(cluster).check, polls=lambda: routes.topology.relays),
+                Job(self._upkeep.report_tunnel, polls=lambda: routes.topology.needs_tunnel),
+                Job(BlockedPort(cluster).check),
+            ],
+            rulesets=[self._rules],
+        )
+
+    def _update_rules(self) -> None:
+        cluster = self.cluster
+        self._rules.follow(cluster.me, cluster.node.routes.topology, cluster.settings.vxlan.port)
+
+    def _topology_changed(self, _: TopologyChanged) -> None:
+        self._update_rules()
+        self.cluster.reprogram(None)
+        self._upkeep.changed()
+
+    def _reloaded(self, _: Reloaded) -> None:
+        cluster, offered = self.cluster, self.cluster.settings.wireguard.relay
+        if cluster.members[cluster.me].facts.no_relay == offered:
+            cluster.node.offer_relay(offered, cluster.clock.now())
+            cluster.gossip.pump()

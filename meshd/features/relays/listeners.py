@@ -1,0 +1,57 @@
+"""The gossip sockets on this host's further addresses: those inside the tunnel, and [gossip] second_bind."""
+
+import socket
+from collections.abc import Set
+
+import trio
+
+from meshd.alarms import AlarmKind
+from meshd.errors import ConfigError
+from meshd.model import Address
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.gossip import bind
+
+NOT_LISTENING = AlarmKind("not-listening", check="address")
+
+
+class Listeners:
+    """Keeps a UDP socket and a TCP listener on each wanted address."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._open: dict[Address, trio.CancelScope] = {}
+
+    def follow(self, wanted: Set[Address], nursery: trio.Nursery) -> bool:
+        """Open and close sockets to match ``wanted``. Return whether all could be opened."""
+        for address in self._open.keys() - wanted:
+            self._open.pop(address).cancel()
+        alarm = None
+        for address in sorted(wanted - self._open.keys()):
+            try:
+                sockets = _bind_both(address)
+            except ConfigError as error:
+                alarm = NOT_LISTENING(
+                    f"some hosts cannot reach this one: {error.what.removesuffix('; nothing was started')}",
+                    f"stop the program that uses the port; ss -lpn 'sport = :{address.port}' shows it",
+                )
+                continue
+            self._open[address] = trio.CancelScope()
+            nursery.start_soon(self._serve, *sockets, self._open[address])
+        self._cluster.alarms.update(NOT_LISTENING, alarm)
+        return alarm is None
+
+    async def _serve(self, udp: socket.socket, tcp: socket.socket, scope: trio.CancelScope) -> None:
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(tcp))
+        with udp, listener.socket, scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._cluster.gossip.also_use, udp)
+                nursery.start_soon(self._cluster.peers.streams.also_serve, listener)
+
+
+def _bind_both(address: Address) -> tuple[socket.socket, socket.socket]:
+    udp = bind(address, socket.SOCK_DGRAM)
+    try:
+        return udp, bind(address, socket.SOCK_STREAM)
+    except ConfigError:
+        udp.close()
+        raise

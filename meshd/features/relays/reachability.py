@@ -1,0 +1,178 @@
+"""Reports what NAT and relays mean for this host: peers without a path, and the limits of plain overlays.
+
+node/routes.py chooses the paths. This module only reads them.
+"""
+
+from collections.abc import Collection, Iterator
+
+import structlog
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.config import PEERS_NAMED_MAX
+from meshd.core.node import RouteChanged
+from meshd.core.node.routes import CAPABILITY
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.swim.members import State
+from meshd.model import HostId, Network, NetworkId, text_first, text_id
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+
+log = structlog.get_logger()
+
+NO_PATH = AlarmKind("no-path", check="paths", fatal=True)
+PLAIN_OVERLAY = AlarmKind("plain-overlay", check="paths", fatal=True)
+NOT_UPGRADED = AlarmKind("nat-unsupported", check="paths")
+
+NO_PATH_S = 30.0  # finding another path may take this long, so a shorter outage raises no alarm
+
+
+class PathWatch:
+    """Raises and clears the alarms about peers behind NAT and relayed peers."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._lost_since: dict[HostId, float] = {}
+        self._plain: set[str] = set()  # the names of the plain overlays that have an alarm
+        self._announced: dict[HostId, tuple[str, HostId]] = {}  # each peer's latest `path-changed` event
+
+    def route_changed(self, event: RouteChanged) -> None:
+        """Publish an event if a peer is now reached in another way."""
+        cluster, peer = self._cluster, event.peer
+        if peer not in cluster.members:
+            self._announced.pop(peer, None)
+            return
+        kind, _, relay, _ = cluster.node.routes.reach(peer)
+        if self._announced.get(peer, ("direct", b"")) != (kind, relay):
+            self._announced[peer] = kind, relay
+            via = cluster.bare_name(relay) if relay else None
+            fields = {"host": cluster.bare_name(peer), "id": text_id(peer), "path": kind, "via": via}
+            log.info("path-changed", **fields)
+            cluster.events.publish("path-changed", **fields)
+
+    def check(self) -> None:
+        """Update the alarms."""
+        cluster, now = self._cluster, self._cluster.clock.now()
+        # A cluster whose hosts all reach each other has nothing to check.
+        involved = cluster.node.routes.topology.needs_tunnel
+        peers = [host for host in cluster.alive() if host != cluster.me] if involved else []
+        self._lost_since = {h: self._lost_since.get(h, now) for h in peers if has_no_path(cluster, h)}
+        lasting = [host for host, since in self._lost_since.items() if now - since >= NO_PATH_S]
+        cluster.alarms.update(NO_PATH, no_path_alarm(cluster, lasting) if lasting else None)
+        cluster.alarms.update(NOT_UPGRADED, not_upgraded_alarm(cluster, peers))
+        plain = [*self._plain_overlays({*peers} - self._lost_since.keys())] if involved else []
+        for name in self._plain - {alarm.subject for alarm in plain}:
+            cluster.alarms.clear(PLAIN_OVERLAY, name)
+        for alarm in plain:
+            cluster.alarms.report(alarm)
+        self._plain = {alarm.subject for alarm in plain}
+
+    def _plain_overlays(self, peers: set[HostId]) -> Iterator[Alarm]:
+        cluster = self._cluster
+        for id_ in sorted(cluster.networks_in_use()):
+            if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on(id_)):
+                yield alarm
+
+
+def has_no_path(cluster: Cluster, peer: HostId) -> bool:
+    """Return whether this host cannot reach a peer, although other hosts do.
+
+    A cut link between two hosts that normally reach each other directly is left to the monitor.
+    """
+    member = cluster.members[peer]
+    if member.state is not State.ALIVE or member.restarting(cluster.clock.now()) or peer in cluster.forgotten:
+        return False
+    reach = cluster.node.routes.reach(peer)
+    return reach.kind == "none" or (reach.lost and reach.kind != "direct")
+
+
+def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: bool = False) -> Alarm:
+    """Explain why no relay connects this host with some peers, as far as this host can tell.
+
+    With ``in_diagnosis``, the advice is not to run `meshctl ping`, because that is running.
+    """
+    routes, members = cluster.node.routes, cluster.members
+    summary = f"{cluster.host_name(cluster.me)} has no path to {_names(cluster, peers)}"
+    if (trouble := cluster.reconciler.tunnels.trouble) is not None:
+        return NO_PATH(f"{summary}, and cannot use a relay without WireGuard: {trouble.what}", trouble.hint)
+    reached = [
+        host
+        for host in cluster.alive()
+        if host != cluster.me and host not in peers and routes.reach(host).kind not in ("relay", "none")
+    ]
+    # A host behind NAT relays only for its own LAN, so it is no remedy while there is another one.
+    reached = [host for host in reached if not members[host].facts.hidden] or reached
+    able = [host for host in reached if CAPABILITY in members[host].facts.features]
+    if willing := [host for host in able if not members[host].facts.no_relay]:
+        summary += f": no direct one works, and neither does relaying through {_names(cluster, willing)}"
+        ping = shell.meshctl("ping", min(map(cluster.host_name, peers)))
+        if in_diagnosis:
+            hint = f"on {min(map(cluster.host_name, willing))}, check the firewall's forward chains, and run"
+            return NO_PATH(summary, hint, remedy=ping)
+        return NO_PATH(summary, "to find the cause, run", remedy=ping)
+    if able:
+        summary += f": no direct one works, and relaying is turned off on {_names(cluster, able)}"
+        hint = f"on {min(map(cluster.host_name, able))}, set [wireguard] relay = true, then"
+        return NO_PATH(summary, hint, remedy="meshctl reload")
+    if reached:
+        summary += f": no direct one works, and meshd on {_names(cluster, reached)} is too old to relay"
+        return NO_PATH(summary, "upgrade meshd there")
+    return NO_PATH(f"{summary}, and reaches no host that could relay", "add a host that both sides reach")
+
+
+def not_upgraded_alarm(tables: Tables, peers: Collection[HostId]) -> Alarm | None:
+    """Return an alarm if some hosts are behind NAT, and others run a version that cannot reach them."""
+    old = [host for host in peers if CAPABILITY not in tables.members[host].facts.features]
+    hidden = [host for host in (tables.me, *peers) if tables.members[host].facts.hidden]
+    if not old or not hidden:
+        return None
+    return NOT_UPGRADED(
+        f"meshd on {_names(tables, old)} is too old to reach hosts behind NAT ({_names(tables, hidden)})",
+        f"upgrade meshd on {_names(tables, old)}",
+    )
+
+
+def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[HostId]) -> Alarm | None:
+    """Return an alarm if a network is a plain overlay, and any of ``peers`` is beyond NAT or a relay."""
+    network, routes = cluster.networks.get(id_), cluster.node.routes
+    apart = routes.topology.indirect.intersection(peers)
+    if not apart or network is None or not _is_plain_overlay(network):
+        return None
+    if source := _unadvertised_source(cluster):
+        name = cluster.host_name(cluster.me)
+        return PLAIN_OVERLAY(
+            f"{name} advertises {cluster.members[cluster.me].address.host}, where no peer reaches it, but "
+            f"its gossip comes from {source}: network {network.name} cannot reach {name}",
+            f'if the other hosts can reach {name} at {source}, set [gossip] advertise = "{source}", then',
+            remedy="meshctl reload",
+            subject=network.name,
+        )
+    hidden = [host for host in (cluster.me, *apart) if cluster.members[host].facts.hidden]
+    why = "they do not reach each other at their own addresses"
+    if hidden:
+        why = f"{_names(cluster, hidden)} {'is' if len(hidden) == 1 else 'are'} behind NAT"
+    return PLAIN_OVERLAY(
+        f"network {network.name} does not reach {_names(cluster, apart)} from "
+        f"{cluster.host_name(cluster.me)}: {why}, and only encrypted networks cross NAT and relays",
+        "move the containers to an encrypted network, which this creates",
+        remedy=shell.meshctl("network", "create", f"{network.name[:53]}-encrypted", "--encrypted"),
+        subject=network.name,
+    )
+
+
+def _unadvertised_source(cluster: Cluster) -> str:
+    """Return this host's real address if it advertises another one, and every peer uses the real one instead.
+
+    To the peers, that looks like NAT.
+    """
+    real = cluster.gossip.bound
+    seen = {cluster.node.routes.seen_by(host) for host in cluster.alive() if host != cluster.me}
+    return real.host if seen == {real.packed} else ""
+
+
+def _is_plain_overlay(network: Network) -> bool:
+    return network.driver == "overlay" and not is_encrypted(network)
+
+
+def _names(tables: Tables, hosts: Collection[HostId]) -> str:
+    return text_first(sorted(map(tables.host_name, hosts)), PEERS_NAMED_MAX)

@@ -1,0 +1,226 @@
+"""Connects services to the daemon: their data plane, their backends' health, API routes and jobs."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import ClassVar, cast
+
+from msgspec.structs import replace
+
+from meshd.core.state.store import Change
+from meshd.core.swim import events as swim
+from meshd.features.addresses.context import AddressContext
+from meshd.features.base import Feature, Metric
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.propagation import Propagation
+from meshd.features.monitor.prober import Prober
+from meshd.features.services import backend_routes, drain, handover, health, hostports, manage, pins, records
+from meshd.features.services.absence import Absence
+from meshd.features.services.checker import Checker
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.dataplane import DataPlane
+from meshd.features.services.declarations import Declarations
+from meshd.features.services.declared import DeclaredServices
+from meshd.features.services.dnsnames import DnsNames
+from meshd.features.services.linkwatch import LinkWatch
+from meshd.features.services.liveness import Liveness
+from meshd.features.services.monitor import Monitor
+from meshd.features.services.ports.watch import PortWatch
+from meshd.features.services.projects import Projects
+from meshd.features.services.table import ServiceTable
+from meshd.features.services.volumes import Volumes
+from meshd.model import Endpoint, Kind, Service
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.reports import ExtrasRepaired, PortsChanged
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+RECHECK_S = 10.0
+DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.services.routes import ROUTES
+
+    return ROUTES
+
+
+class ServicesFeature(Feature):
+    """Balances connections to a service over its ready backends."""
+
+    routes = (Deferred(("/v1/services",), _routes), *backend_routes.ROUTES)
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        address_ctx: AddressContext,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        propagation: Propagation,
+        prober: Prober,
+    ) -> None:
+        self.cluster = cluster
+        self.tables: Tables = cluster
+        self.cluster_lock = cluster_lock
+        self.propagation = propagation
+        self.served = address_ctx.served
+        self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
+        self.data_plane = DataPlane(cluster, self.served, table)
+        self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
+        self.checker = Checker(cluster, partial(health.checks_of, table))
+        self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
+        self.projects = Projects(cluster, cluster.alarms, table)
+        self.volumes = Volumes(cluster, cluster.alarms)
+        self.declarations = Declarations(table)
+        self.declared = DeclaredServices(self.ctx, table, self.declarations)
+        self.liveness = Liveness(cluster, self.served, table)
+        self.absence = Absence(cluster, table, resolver.directory)
+        self.link_watch = LinkWatch(cluster)
+
+        def paths_changed() -> None:
+            table.set_broken(prober.broken())
+            resolver.directory.set_broken(prober.broken())
+
+        prober.listeners.append(paths_changed)
+        resolver.use_services(DnsNames(table))
+        table.listeners.append(lambda _: resolver.forget())
+
+    metrics: ClassVar[Sequence[Metric["ServicesFeature"]]] = (
+        Metric("services", "Services that this host knows.", lambda services: len(services.service_table)),
+        Metric(
+            "service_backends",
+            "Backends of each service by state. States other than `ready` are omitted while they have none.",
+            lambda services: services.monitor.backends(),
+            ("network", "service", "state"),
+        ),
+    )
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Keep the kernel's balancing rules current, and follow the backends' readiness."""
+        yield self._balancing_hooks()
+        yield self._backend_hooks()
+        yield Hooks(
+            on_event={PortsChanged: self.link_watch.changed, swim.MemberRestarting: self.absence.restarting},
+            tasks=[self.liveness.run, self.link_watch.run],
+            rulesets=[self.liveness.ruleset],
+        )
+
+    def _balancing_hooks(self) -> Hooks:
+        """Keep the lookup table and the kernel in step with the records."""
+        cluster, table, plane = self.cluster, self.service_table, self.data_plane
+        exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
+
+        def index_service(change: Change) -> None:
+            service = change.body if isinstance(change.body, Service) else None
+            known = service or change.former
+            if isinstance(known, Service):
+                manage.index_address(cluster, cluster.clock, change)
+                table.service_changed(known.network, change.key.id, service)
+
+        def index_endpoint(change: Change) -> None:
+            if not (table or self.served.services or plane.balancer.gone):
+                return  # most hosts have no services, and this runs for every endpoint of the cluster
+            id_, before = change.key.id, cast("Endpoint | None", change.former)
+            table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
+            plane.balancer.endpoint_changed(id_, before)
+
+        def index_network(change: Change) -> None:
+            table.network_changed(change.key.id)
+
+        def release_address(change: Change) -> None:
+            if (ended := records.ended(change.before, change.item)) is not None:
+                cluster.tasks.background(manage.release_address, cluster, cluster.writer, ended)
+
+        def index_host(_: Change) -> None:
+            plane.follow_hosts()
+
+        return Hooks(
+            index={
+                Kind.SERVICE: index_service,
+                Kind.LOCAL_SERVICE: index_service,
+                Kind.ENDPOINT: index_endpoint,
+                Kind.LOCAL_ENDPOINT: index_endpoint,
+                Kind.MEMBER: self.absence.index_member,
+                Kind.HOST: index_host,
+                Kind.FORGOTTEN: index_host,
+                Kind.NETWORK: index_network,
+                Kind.LOCAL_NETWORK: index_network,
+            },
+            on_record={Kind.SERVICE: release_address},
+            on_event={ExtrasRepaired: plane.repaired},
+            tasks=[plane.follow, plane.run_cleanup, exchange.run],
+            on_leave=[plane.withdraw],
+            jobs=[
+                Job(plane.recheck, every_s=RECHECK_S, polls=lambda: table),
+                Job(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
+            ],
+            rulesets=plane.balancer.rulesets,
+            routing=plane.balancer.route_sets,
+            extend_view=[
+                lambda view: replace(view, services=self.served.services, served=self.served.networks)
+            ],
+            networks_in_use=[self.served.published],
+            queries=[
+                hostports.QUERY.answered_by(partial(hostports.taken_here, cluster)),
+                pins.QUERY.answered_by(exchange.receive),
+            ],
+        )
+
+    def _backend_hooks(self) -> Hooks:
+        """Check and drain backends, and create the services that their labels declare."""
+        cluster, table, checker, monitor = self.cluster, self.service_table, self.checker, self.monitor
+        declarations, declared, projects = self.declarations, self.declared, self.projects
+        ports, returns = PortWatch(cluster, table), self.data_plane.balancer.return_paths
+
+        def index_endpoint(change: Change) -> None:
+            declarations.index(change)
+            projects.index(change)
+            self.volumes.index(change)
+            ports.endpoint_changed(change)
+
+        def endpoint_changed(change: Change) -> None:
+            declared.endpoint_changed(change)
+            checker.review(change.key.id)
+            monitor.endpoint_changed(change)
+
+        def service_changed(change: Change) -> None:
+            monitor.service_changed(change)
+            for service in (change.body, change.former):
+                if isinstance(service, Service) and service.check:
+                    checker.review_network(service.network)
+
+        def network_changed(change: Change) -> None:
+            checker.review_network(change.key.id)
+
+        return Hooks(
+            index={Kind.ENDPOINT: index_endpoint, Kind.LOCAL_ENDPOINT: index_endpoint},
+            on_record={
+                Kind.ENDPOINT: endpoint_changed,
+                Kind.LOCAL_ENDPOINT: endpoint_changed,
+                Kind.SERVICE: service_changed,
+                Kind.LOCAL_SERVICE: service_changed,
+                Kind.NETWORK: network_changed,
+            },
+            tasks=[checker.run, monitor.run],
+            jobs=[
+                Job(declared.apply, every_s=DECLARED_AGAIN_S),
+                Job(projects.review),
+                Job(self.volumes.review),
+                Job(ports.check, polls=lambda: ports.in_use),
+            ],
+            routing=[ports.host_access.routes],
+            on_stop=[partial(handover.at_stop, cluster, returns.routes, ports.host_access.routes)],
+            rulesets=ports.rulesets,
+            queries=[
+                drain.DRAIN.answered_by(
+                    partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
+                ),
+                drain.CONNECTIONS.answered_by(
+                    partial(drain.answer_connections, cluster, cluster.reconciler, self.data_plane)
+                ),
+                health.QUERY.answered_by(partial(health.answer, self.service_table, self.checker)),
+            ],
+        )

@@ -1,0 +1,382 @@
+"""Creates, finds, updates and removes services. records.py explains their versions and addresses."""
+
+import enum
+import itertools
+from collections.abc import Collection
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.core.plan import portranges
+from meshd.core.plan.portranges import PortRange
+from meshd.core.state import capabilities
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.networks.request import ID
+from meshd.core.state.store import Change
+from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.features.addresses import obtain, space
+from meshd.features.networks import encryption, networks, peer_waits
+from meshd.features.services import hostports, records, spec
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.records import Source
+from meshd.features.services.spec import ServiceRequest, ServiceUpdate, Settings
+from meshd.features.services.table import ServiceId, ServiceTable, service_id
+from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+from meshd.system.process.ondemand import on_demand
+
+CAPABILITY = "services"
+LIST_THEM = "meshctl service ls lists the services"
+# A service on a bridge network gets the highest free address. This limits how many addresses are tried.
+HIGHEST_TRIES = 1 << 16
+
+
+class Phase(enum.Enum):
+    """Why a service changes. `apply` has checked the LAN addresses of its final state in advance."""
+
+    COMMAND = enum.auto()
+    INTERIM = enum.auto()  # a step of `apply`, in which a LAN address may lack its published ports
+    TAKING_OVER = enum.auto()  # a step of `apply` that publishes ports which another service still has
+
+
+class Outcome(NamedTuple):
+    """The result of a create or an update."""
+
+    id: ServiceId
+    changed: bool  # False if the service already had these settings
+    warnings: list[str]
+
+
+async def create(
+    ctx: ServiceContext,
+    request: ServiceRequest,
+    source: Source = records.OPERATOR,
+    *,
+    phase: Phase = Phase.COMMAND,
+) -> Outcome:
+    """Create a service, unless it exists with the same settings.
+
+    Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
+    """
+    cluster = ctx.cluster
+    name, settings = (
+        spec.parse_name(request.name),
+        spec.parse_settings(request, interim=phase is not Phase.COMMAND),
+    )
+    table = ctx.service_table
+    async with cluster.locks.services:
+        network = networks.resolve(cluster, request.network)
+        facts, id_ = networks.facts(network), service_id(network.id, name)
+        spec.check_network(facts, settings)
+        if id_ not in table:
+            _check_new(ctx.service_table, network)
+            check_supported(cluster, network, name, settings, None)
+            warnings = await _check_free(cluster, table, network, settings, (), phase)
+            if await _write_new(ctx, network, name, settings, source):
+                return Outcome(id_, True, warnings + await ctx.data_plane.settled())
+        if spec.settings_of(table[id_]) != settings:
+            raise Conflict(
+                f"network {facts.name} already has a service {name}, with other settings",
+                f"change it with: meshctl service update {facts.name}/{name}",
+            )
+    return Outcome(id_, False, [])
+
+
+async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Item:
+    """Copy a service to another network, unless that has one of the same name. Return its record.
+
+    The published ports are not checked, because the original has them. Raises as ``create``.
+    """
+    cluster = ctx.cluster
+    async with cluster.locks.services:
+        item, settings = networks.by_id(cluster, network), spec.settings_of(service)
+        spec.check_network(networks.facts(item), settings)
+        await _write_new(ctx, item, service.name, settings, records.source_of(service))
+        return _record(cluster, service_id(network, service.name))
+
+
+async def update(
+    ctx: ServiceContext, name: str, changes: ServiceUpdate, *, phase: Phase = Phase.COMMAND
+) -> Outcome:
+    """Change a service's settings. Raises BadRequest, NotFound, Conflict, Unavailable."""
+    cluster = ctx.cluster
+    given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
+    async with cluster.locks.services:
+        id_ = find(cluster, ctx.service_table, name)
+        item = _record(cluster, id_)
+        service = records.body_of(item)
+        stored = spec.settings_of(service)
+        settings = spec.parse_settings(
+            stored._replace(**given), interim=phase is not Phase.COMMAND, stored=stored
+        )
+        if settings == stored:
+            if cluster.may_miss_edits:
+                await cluster.writer.commit(
+                    [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
+                )
+            return Outcome(id_, False, [])
+        warnings = await _write_update(cluster, ctx.service_table, item, settings, None, phase=phase)
+    return Outcome(id_, True, warnings + await ctx.data_plane.settled())
+
+
+async def apply_label(
+    cluster: Cluster, service_table: ServiceTable, service: Service, settings: Settings, source: Source
+) -> None:
+    """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
+    async with cluster.locks.services:
+        item = _record(cluster, service_id(service.network, service.name))
+        if item.body == service:
+            await _write_update(cluster, service_table, item, settings, source)
+
+
+async def _write_update(
+    cluster: Cluster,
+    service_table: ServiceTable,
+    item: Item,
+    settings: Settings,
+    source: Source | None,
+    *,
+    phase: Phase = Phase.COMMAND,
+) -> list[str]:
+    """Check a service's new settings, write them, and return warnings."""
+    service = records.body_of(item)
+    network = networks.by_id(cluster, service.network)
+    spec.check_network(networks.facts(network), settings)
+    check_supported(cluster, network, service.name, settings, spec.settings_of(service))
+    had = portranges.parse_known(service.published)
+    warnings = await _check_free(cluster, service_table, network, settings, had, phase)
+    if _record(cluster, item.id) != item:
+        raise Conflict(f"another host has just changed service {service.name}", "try again")
+    await cluster.writer.commit(
+        [records.updated(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
+    )
+    return warnings
+
+
+async def remove(ctx: ServiceContext, name: str) -> None:
+    """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk)."""
+    cluster = ctx.cluster
+    async with cluster.locks.services:
+        item = _record(cluster, find(cluster, ctx.service_table, name))
+        if item.kind == Kind.LOCAL_SERVICE:
+            await cluster.writer.commit([], forget=[item.key])
+        else:
+            await cluster.writer.commit(
+                [records.removed(item, cluster.me), records.release(records.body_of(item))]
+            )
+    await ctx.data_plane.settled()
+
+
+def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
+    """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
+    network, slash, name = text.rpartition("/")
+    try:
+        among = [networks.resolve(tables, network).id] if slash else list(tables.networks)
+    except BadRequest:  # the networks "host" and "none" have no services
+        among = []
+    found = (
+        [id_ for each in among if (id_ := service_id(each, name.lower())) in service_table]
+        if name.isascii()
+        else []
+    )
+    if not found and ID.fullmatch(text) and bytes.fromhex(text) in service_table:
+        found = [bytes.fromhex(text)]
+    if not found:
+        raise NotFound(f"there is no service {text[:140]!r}", LIST_THEM)
+    if found[1:]:
+        choices = sorted(
+            f"{tables.networks[service_table[id_].network].name}/{service_table[id_].name}" for id_ in found
+        )
+        raise Conflict(f"several networks have a service {name}", f"write {' or '.join(choices)}")
+    return found[0]
+
+
+def index_address(tables: Tables, clock: Clock, change: Change) -> None:
+    """Mark a service's address as used. When the service is removed, delay the address's reuse."""
+    before, after = change.former, change.body
+    if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
+        tables.usage.unreserve(change.key.id)
+        tables.usage.start_cooldown(before.network, before.index, clock.now())
+    if isinstance(after, Service):
+        tables.usage.reserve(after.network, after.index, change.key.id)
+    elif change.item is not None and isinstance(removed := change.item.body, Service):
+        # After a restart, only the tombstone shows that the address has been used.
+        tables.usage.start_cooldown(removed.network, removed.index, clock.now())
+
+
+async def release_address(tables: Tables, writer: RecordWriter, service: Service) -> None:
+    """Release the address of a removed or replaced service, unless another host has done so."""
+    grant = records.release(service)
+    if tables.store.get(grant.kind, grant.id) is None:
+        await writer.commit([grant])
+
+
+async def clean_up_local(ctx: ServiceContext) -> None:
+    """Delete the services of removed bridge networks, and resolve address clashes with endpoints.
+
+    If an endpoint has a service's address, the service gets a new one. That can happen after a downgrade: an
+    earlier version of meshd does not know that a service holds the address, and may assign it to an endpoint.
+    """
+    cluster = ctx.cluster
+    async with cluster.locks.services:
+        for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
+            service = records.body_of(item)
+            holders = cluster.usage.of(service.network).holders.get(service.index, ())
+            if service.network not in cluster.claims:
+                await cluster.writer.commit([], forget=[item.key])
+            elif any(id_ in cluster.endpoints for id_ in holders):
+                network = networks.by_id(cluster, service.network)
+                settings, source = spec.settings_of(service), records.source_of(service)
+                await _write_new(ctx, network, service.name, settings, source, replace=True)
+
+
+def _record(tables: Tables, id_: ServiceId) -> Item:
+    item = tables.store.get(Kind.SERVICE, id_) or tables.store.get(Kind.LOCAL_SERVICE, id_)
+    if item is None or item.dead:
+        raise NotFound("the service has been removed", LIST_THEM)
+    return item
+
+
+def _check_new(service_table: ServiceTable, network: Item) -> None:
+    facts = networks.facts(network)
+    if facts.removing:
+        raise Conflict(f"network {facts.name} is being removed", "choose another network")
+    if len(service_table) >= spec.SERVICES_MAX:
+        raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
+
+
+def check_supported(
+    tables: Tables, network: Item, name: str, settings: Settings, before: Settings | None
+) -> None:
+    """Raise Conflict unless all hosts support a new service, or the options that ``before`` lacks."""
+    if networks.is_local(network):
+        return
+    members, gone = tables.members.values(), tables.gone()
+    if before is None:
+        capabilities.require(CAPABILITY, members, gone, f"create service {name}")
+    had = {} if before is None else spec.capabilities_for(before)
+    for option, capability in spec.capabilities_for(settings).items():
+        if option not in had:
+            capabilities.require(capability, members, gone, f"give service {name} the option {option}")
+
+
+async def _check_free(
+    cluster: Cluster,
+    service_table: ServiceTable,
+    network: Item,
+    settings: Settings,
+    had: Collection[PortRange],
+    phase: Phase,
+) -> list[str]:
+    """Check that a service's new host ports and LAN addresses are free, and return warnings."""
+    if phase is Phase.TAKING_OVER:
+        return []
+    warnings = await check_published(cluster, service_table, network, settings, had)
+    if phase is Phase.COMMAND and settings.lan_addresses:
+        warnings += await _check_lan_addresses(cluster, service_table, settings)
+    return warnings
+
+
+@on_demand
+async def _check_lan_addresses(
+    cluster: Cluster, service_table: ServiceTable, settings: Settings
+) -> list[str]:
+    from meshd.features.services import lancheck
+
+    return await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
+
+
+async def check_published(
+    cluster: Cluster,
+    service_table: ServiceTable,
+    network: Item,
+    settings: Settings,
+    had: Collection[PortRange],
+) -> list[str]:
+    """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
+
+    The ports in ``had`` are published now, and are either kept or given up.
+    """
+    wanted = (each for each in portranges.parse_known(settings.published) if each not in had)
+    added = [each for each in wanted if not any(old.covers(each) for old in had)]
+    if not added:
+        return []
+    for other in service_table.values():
+        for theirs, own in itertools.product(portranges.parse_known(other.published), added):
+            if (shared := own.shared(theirs)) and theirs not in had:
+                name = f"{cluster.networks[other.network].name}/{other.name}"
+                how = "" if own.is_plain and theirs.is_plain else f" ({theirs})"
+                raise Conflict(
+                    f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}; "
+                    "nothing was changed",
+                    "choose another host port, or publish each service on an address of its own",
+                )
+    await encryption.check(cluster, networks.facts(network))
+    hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
+    families = spec.families_of(networks.facts(network))
+    return await hostports.check(cluster, hosts, added, families, settings.lan_addresses)
+
+
+async def _write_new(
+    ctx: ServiceContext,
+    network: Item,
+    name: str,
+    settings: Settings,
+    source: Source,
+    *,
+    replace: bool = False,
+) -> bool:
+    """Allocate an address and write a service's first record.
+
+    Returns False, with nothing written, if another host's record of the service has arrived meanwhile.
+    """
+    cluster = ctx.cluster
+    layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
+    to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
+    if not local:
+        # Reserving the address writes a grant, which needs up-to-date records.
+        await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+    try:
+        index = await obtain.reserve(
+            to, _highest_free(cluster, cluster.clock, layout, network) if local else None
+        )
+        networks.by_id(cluster, network.id)
+        if id_ in ctx.service_table and not replace:
+            return False
+        grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
+        service = Service(
+            network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
+            cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
+        )  # fmt: skip
+        before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
+        item = records.created(service, before, int.from_bytes(cluster.entropy(8), "big"))
+        await cluster.writer.commit([*grants, item])
+    finally:
+        cluster.usage.unreserve(to.endpoint)
+    if grants and _lost_create_race(cluster, item):
+        await release_address(cluster, cluster.writer, service)
+    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
+    return True
+
+
+def _lost_create_race(tables: Tables, item: Item) -> bool:
+    """Return whether another host created the same service concurrently, and its record replaced ``item``."""
+    return records.ended(item, tables.store.get(item.kind, item.id)) is not None
+
+
+def _highest_free(tables: Tables, clock: Clock, layout: Layout, network: Item) -> int | None:
+    """Return the index of a bridge network's highest free address, for a new service.
+
+    After a downgrade, an earlier version of meshd considers the service's address free. But that version
+    assigns the highest address last, so a clash is unlikely.
+    """
+    use, now = tables.usage.of(network.id), clock.now()
+    for part in layout.spaces:
+        for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
+            free = index not in use.holders and not use.is_cooling_down(index, now)
+            if free and part.why_reserved(index) is None and not part.looks_like_network(index):
+                return index
+    return None

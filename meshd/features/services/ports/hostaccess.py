@@ -1,0 +1,155 @@
+"""Lets the packets of a --host-access network pass another firewall's strict reverse-path rule.
+
+Containers' packets arrive on the network's bridge, but the host's route to them uses its own device on that
+network. A strict rule, such as firewalld's default for IPv6, would drop them all. So they carry a mark while
+they pass the prerouting hook, and a routing rule sends lookups with that mark to the bridge, as for forwarded
+clients (services/returnpath.py). The mark is cleared before the packet itself is routed. It is set a second
+time after the mangle chains, because some of those overwrite the mark.
+
+Only two kinds of packets are marked: those from the subnets of such networks, and untracked ones. The host
+has routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
+
+Other programs' rules can see the mark, so a host sets it only while it has a rule that needs it. No mark
+helps where the kernel finds the source in the routing table ``local``: on an encrypted network, and for the
+host's own address under br_netfilter. blocked.py reports those cases.
+"""
+
+from collections.abc import Iterator
+
+from meshd.core.plan import marks, names
+from meshd.core.plan.claims import ACCESS_TABLES
+from meshd.core.plan.elements import Elements, SetSpec
+from meshd.core.plan.host import verdicts
+from meshd.core.plan.routing import Entry, RouteSet, RoutingRule
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.features.services.elements import family, zones
+from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.returnpath import route_into, subnets
+from meshd.model import NetworkId
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.firewall import foreign
+from meshd.system.kernel.host import brnetfilter
+
+_SETS = {
+    "bridges": SetSpec("inet", ("ifname",)),
+    "devices": SetSpec("inet", ("fib saddr oifname",)),  # the host's own devices on the networks
+}
+# ACCESS alone says that the packet's source is on the network. With RETURN, its destination is.
+_BOTH = marks.ACCESS | marks.RETURN
+# OWN keeps the routing rules of release 0.2.1559 from matching during an upgrade.
+_MARK = marks.ACCESS | marks.OWN
+_CHAINS = f"""\
+	chain m_before {{
+		type filter hook prerouting priority raw - 2; policy accept;
+		iifname @m_bridges goto m_mark
+	}}
+
+	chain m_after_mangle {{
+		type filter hook prerouting priority mangle + 10; policy accept;
+		meta mark & {_BOTH:#x} == 0 iifname @m_bridges goto m_mark
+	}}
+
+	chain m_mark {{
+		ct state untracked fib daddr oifname @m_devices {marks.setting(_MARK | marks.RETURN)} accept
+		fib saddr oifname @m_devices {marks.setting(_MARK)}
+	}}
+
+	chain m_after {{
+		type filter hook prerouting priority 199; policy accept;
+		meta mark & {marks.ACCESS:#x} != 0 iifname @m_bridges {marks.clearing(_MARK)} \
+ct state untracked {marks.clearing(marks.RETURN)}
+	}}
+"""
+
+
+def ruleset() -> Ruleset:
+    """Create the table ``inet meshd_access``. After a restart, it stays until the first check."""
+    return Ruleset("access", _SETS, {"inet": _CHAINS}, from_records=False)
+
+
+class HostAccess:
+    """Keeps the marks and routing rules of the overlays on which this host has an endpoint of its own."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.ruleset = ruleset()
+        self.routes = RouteSet(
+            lambda entry: bool(entry.table & marks.ACCESS), needed_by=[self.ruleset], from_records=False
+        )
+        self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
+        self._marked: set[NetworkId] = set()
+        self._routed: set[Entry] | None = None
+
+    def endpoint_changed(self) -> None:
+        """Mark a new network's packets without waiting for the next check."""
+        if self._needed and self._wanted() != self._marked:
+            self._cluster.tasks.background(self._update)
+
+    async def check(self) -> None:
+        """Follow changes to the other firewalls. Raises KernelError."""
+        cluster = self._cluster
+        in_use = any(each.host_access and each.driver == "overlay" for each in cluster.networks.values())
+        self._needed = in_use and await cluster.reconciler.in_kernel_thread(
+            lambda: _uses_mark(cluster.kernel.openings.firewalls())
+        )
+        await self._update()
+
+    def flows(self) -> Iterator[Flow]:
+        """Yield the traffic that a reverse-path rule may drop."""
+        for id_, versions in self._networks().items():
+            network = self._cluster.networks[id_]
+            always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
+            for version in versions:
+                flow = Flow(TrafficKind.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
+                yield flow._replace(marked=id_ in self._marked and self.ruleset.error is None)
+                if always_filtered or brnetfilter.is_on(version):
+                    yield flow._replace(way=TrafficKind.FROM_HOST)
+
+    def _networks(self) -> dict[NetworkId, list[int]]:
+        """Map each overlay on which this host has its own endpoint to that endpoint's IP versions."""
+        cluster = self._cluster
+        own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.host_access())))
+        return {
+            each.network: [*map(family, each.ips)]
+            for each in own
+            if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
+        }
+
+    def _wanted(self) -> set[NetworkId]:
+        plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
+        return {*plain} if self._needed else set()
+
+    async def _update(self) -> None:
+        rules, before, self._marked = self.ruleset, self._marked, self._wanted()
+        found: Elements = {}
+        for id_ in self._marked:
+            found |= {
+                rules.key("bridges", names.bridge(id_)): b"",
+                rules.key("devices", names.host(id_)): b"",
+            }
+        rules.put("networks", found)
+        if (entries := {*self._entries()}) != self._routed:  # a late check must not undo services/handover.py
+            self._routed = entries
+            self.routes.put("networks", entries)
+        if self._marked != before:
+            await self._cluster.reconciler.settled()  # ``flows`` needs to know whether the kernel took them
+
+    def _entries(self) -> Iterator[Entry]:
+        for id_, table in zones(self._marked, ACCESS_TABLES).items():
+            for subnet in subnets(self._cluster.networks[id_]):
+                yield RoutingRule(subnet.version, table, iif="lo", to=subnet, mark=marks.ACCESS, mask=_BOTH)
+                yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=_BOTH, mask=_BOTH)
+                yield route_into(names.bridge(id_), table, subnet.version)
+
+
+def _uses_mark(firewalls: foreign.Firewalls) -> bool:
+    """Return whether a table on the prerouting hook has a strict reverse-path rule that uses the mark."""
+    return any(
+        verdicts.tested_field(part) == "fib saddr . mark . iif"
+        for table, bases in firewalls.on("prerouting").items()
+        for chain in {*table.chains, *(base["name"] for base in bases)}
+        for rule in table.rules(chain)
+        for part in verdicts.significant_parts(rule)
+    )

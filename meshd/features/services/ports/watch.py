@@ -1,0 +1,134 @@
+"""Follows the ports that this host serves, and raises an alarm while a firewall blocks one of them."""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_network
+
+from meshd.alarms import Alarm
+from meshd.core.plan import names, portranges, publish
+from meshd.core.plan.elements import PROTOCOL_NAMES
+from meshd.core.state.store import Change
+from meshd.features.services.elements import family
+from meshd.features.services.health import checks_of
+from meshd.features.services.ports import blocked
+from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.ports.hostaccess import HostAccess
+from meshd.features.services.ports.rules import Tables
+from meshd.features.services.table import ServiceId, ServiceTable
+from meshd.model import Endpoint, EndpointId, Service, text_ip
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.host import sysctls, uplinks
+
+FLOWS_MAX = 256  # bounds the time that one check takes; a firewall that blocks later flows goes unreported
+
+
+class PortWatch:
+    """Keeps the tables of rules.py in step with the records, and checks the other firewalls."""
+
+    def __init__(self, cluster: Cluster, services: ServiceTable) -> None:
+        self._cluster = cluster
+        self._services = services
+        self.tables = Tables()
+        self._follow_timeouts()
+        self.host_access = HostAccess(cluster)
+        self.rulesets = (*self.tables.rulesets, self.host_access.ruleset)
+        self._publishing: dict[EndpointId, Endpoint] = {}  # this host's endpoints with published ports
+        self._suspected: set[str] = set()  # the firewalls that blocked a port at the previous check
+        self._inputs: object = None  # what the alarms in ``_found`` were computed from
+        self._found: list[Alarm] = []
+        services.listeners.append(self._service_changed)
+
+    @property
+    def in_use(self) -> bool:
+        """Whether this host has traffic that ``check`` looks at."""
+        return bool(self._publishing or self._services or self._cluster.attachments.host_access())
+
+    def endpoint_changed(self, change: Change) -> None:
+        """Follow an endpoint's record."""
+        id_, endpoint = change.key.id, self._cluster.endpoints.get(change.key.id)
+        if endpoint is not None and endpoint.host == self._cluster.me:
+            self.host_access.endpoint_changed()
+        if endpoint is not None and endpoint.published and endpoint.host == self._cluster.me:
+            self._publishing[id_] = endpoint
+            self.tables.put(id_, endpoint.network, published=True)
+        elif self._publishing.pop(id_, None) is not None:
+            self.tables.put(id_, None)
+
+    def _service_changed(self, id_: ServiceId) -> None:
+        if (service := self._services.get(id_)) is None:
+            self.tables.put(id_, None)
+        else:
+            self.tables.put(id_, service.network, published=bool(service.published))
+
+    def _follow_timeouts(self) -> None:
+        self.tables.follow_host(sysctls.changed(sysctls.TCP_TIMEOUT, sysctls.TCP_TIMEOUTS_S))
+
+    async def check(self) -> None:
+        """Follow the host's conntrack timeouts, and update the alarms. Raises KernelError.
+
+        A firewall must block a port at two checks in a row, because meshd may be about to restore its accept
+        rules after a reload.
+        """
+        self._follow_timeouts()
+        await self.host_access.check()
+        cluster, wanted = self._cluster, list(itertools.islice(self._flows(), FLOWS_MAX))
+        found = await cluster.reconciler.in_kernel_thread(self._examine, wanted) if wanted else []
+        firewalls = {alarm.subject for alarm in found}
+        for firewall in self._suspected - firewalls:
+            cluster.alarms.clear(blocked.BLOCKED, firewall)
+        for alarm in found:
+            if alarm.subject in self._suspected:
+                cluster.alarms.report(alarm)
+        self._suspected = firewalls
+
+    def _examine(self, wanted: Sequence[Flow]) -> list[Alarm]:
+        """Runs in the kernel thread."""
+        kernel = self._cluster.kernel
+        inputs = (
+            wanted,
+            uplinks.read(),
+            kernel.openings.firewalls(),
+            {*kernel.openings.blocked["forward"]},
+        )
+        if inputs != self._inputs:
+            self._found, self._inputs = blocked.alarms(*inputs), inputs
+        return self._found
+
+    def _flows(self) -> Iterator[Flow]:
+        yield from self.host_access.flows()
+        for endpoint in self._publishing.values():
+            yield from _of_endpoint(endpoint)
+        cluster = self._cluster
+        for id_, service in self._services.items():
+            yield from _of_service(service, TrafficKind.PUBLISHED)
+            if not cluster.endpoints.at(service.network, cluster.me):
+                continue
+            yield from _of_service(service, TrafficKind.CALLED)
+            local = (each.id for each in self._services.backends(id_) if each.endpoint.host == cluster.me)
+            if (backend := next(local, None)) is None:
+                continue
+            if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
+                yield from _of_service(service, TrafficKind.FORWARDED)
+            if check := checks_of(self._services, backend).get(service.name):
+                owner, bridge = f"service {service.name}", names.bridge(service.network)
+                for version in map(family, service.ips):
+                    yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
+
+
+def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
+    owner, bridge = f"endpoint {endpoint.name}", names.bridge(endpoint.network)
+    for each in publish.parse_known(endpoint.published):
+        within = None if each.address is None else ip_network(text_ip(each.address))
+        ports, protocol = range(each.first, each.first + each.count), PROTOCOL_NAMES[each.protocol]
+        for version in sorted({*each.families()} & {*map(family, endpoint.ips)}):
+            yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
+
+
+def _of_service(service: Service, way: TrafficKind) -> Iterator[Flow]:
+    """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
+    owner, bridge = f"service {service.name}", names.bridge(service.network)
+    own, published = map(portranges.parse_known, (service.ports, service.published))
+    to_backends = (part for each in published for part in portranges.to_backends(each, own))
+    for each in own if way is TrafficKind.CALLED else to_backends:
+        for version in filter(each.has_family, map(family, service.ips)):
+            yield Flow(way, owner, bridge, version, each.protocol, each.ports, each.target, each.where)

@@ -1,0 +1,166 @@
+"""The API's routes for services."""
+
+from collections.abc import Sequence
+
+import msgspec
+import trio
+
+from meshd.errors import NotFound
+from meshd.features.networks import networks
+from meshd.features.services import labelspec, lanholders, lanspec, manage
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.declarations import Declarations
+from meshd.features.services.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services.table import ServiceId, ServiceTable, State
+from meshd.model import text_id, text_ip
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Call, CreateResult, Query, Route
+
+SHOWN_AT_ONCE = 200  # services described before yielding to the event loop
+NETWORK = Query("network", "List only the services of this network.")
+
+
+class BackendShape(msgspec.Struct, frozen=True):
+    """An endpoint that a service selects. `active` is true if it gets new connections."""
+
+    endpoint: str
+    id: str
+    host: str
+    ips: list[str]
+    state: State
+    reason: str
+    active: bool
+
+
+class ServiceShape(msgspec.Struct, frozen=True):
+    """A service and its backends.
+
+    If a container's label created the service, `label` is the label that was last applied. `follows_label` is
+    true unless the service was changed by hand since.
+    """
+
+    name: str
+    id: str
+    network: str
+    ips: list[str]
+    ports: list[str]
+    published: list[str]
+    selector: list[str]
+    check: str
+    affinity: bool
+    spread: bool
+    https: list[str]
+    lan_addresses: list[str]
+    lan_holders: list[lanholders.LanHolder]
+    label: str
+    follows_label: bool
+    created: float
+    backends: list[BackendShape]
+    warnings: list[str]
+
+
+class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of removing a service."""
+
+    removed: bool
+    warnings: list[str] = []
+
+
+def show(
+    tables: Tables, service_table: ServiceTable, id_: ServiceId, warnings: Sequence[str] = ()
+) -> ServiceShape:
+    """Describe a service. Raises NotFound."""
+    if id_ not in service_table:
+        raise NotFound("the service has been removed", manage.LIST_THEM)
+    service = service_table[id_]
+    backends = [
+        BackendShape(
+            endpoint=backend.endpoint.name,
+            id=text_id(backend.id),
+            host=tables.host_name(backend.endpoint.host),
+            ips=[*map(text_ip, backend.endpoint.ips)],
+            state=backend.state,
+            reason=backend.reason,
+            active=backend.active,
+        )
+        for backend in service_table.backends(id_)
+    ]
+    claims = lanholders.all_claims(tables) if service.lan_addresses else {}
+    return ServiceShape(
+        name=service.name,
+        id=text_id(id_),
+        network=tables.networks[service.network].name,
+        ips=[*map(text_ip, service.ips)],
+        ports=[*service.ports],
+        published=[*service.published],
+        selector=[*service.selector],
+        check=service.check,
+        affinity=service.affinity,
+        spread=service.spread,
+        https=[*service.https],
+        lan_addresses=[*service.lan_addresses],
+        lan_holders=[
+            lanholders.describe(tables, ip, claims.get(ip, {}))
+            for ip in lanspec.packed(service.lan_addresses)
+        ],
+        label=service.label,
+        follows_label=labelspec.follows_label(service),
+        created=service.created_ms / 1000,
+        backends=sorted(backends, key=lambda backend: (backend.endpoint, backend.host)),
+        warnings=[*warnings],
+    )
+
+
+async def _list_services(tables: Tables, service_table: ServiceTable, call: Call) -> list[ServiceShape]:
+    """List the services."""
+    name = call.request.query.get("network")
+    ids = list(service_table if name is None else service_table.on(networks.of_endpoints(tables, name)))
+    found = []
+    for number, id_ in enumerate(ids, 1):
+        if id_ in service_table:
+            found.append(show(tables, service_table, id_))
+        if number % SHOWN_AT_ONCE == 0:
+            await trio.lowlevel.checkpoint()
+    return sorted(found, key=lambda service: (service.network, service.name))
+
+
+async def _create_service(
+    ctx: ServiceContext, cluster_lock: ClusterLock, call: Call, body: ServiceRequest
+) -> CreateResult[ServiceShape]:
+    """Create a service.
+
+    If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
+    async with cluster_lock.held(f"service {body.name.lower()}"):
+        outcome = await manage.create(ctx, body)
+    return CreateResult(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
+
+
+async def _get_service(tables: Tables, service_table: ServiceTable, call: Call) -> ServiceShape:
+    """Get a service by NAME, NETWORK/NAME or id."""
+    return show(tables, service_table, manage.find(tables, service_table, call.path_value))
+
+
+async def _update_service(ctx: ServiceContext, call: Call, body: ServiceUpdate) -> ServiceShape:
+    """Change a service's settings."""
+    outcome = await manage.update(ctx, call.path_value, body)
+    return show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
+
+
+async def _remove_service(ctx: ServiceContext, declarations: Declarations, call: Call) -> ServiceRemoved:
+    """Remove a service. If running containers declare it in a label, their hosts create it again."""
+    declarers = declarations.declarers(manage.find(ctx.cluster, ctx.service_table, call.path_value))
+    await manage.remove(ctx, call.path_value)
+    if not declarers:
+        return ServiceRemoved(removed=True)
+    warning = f"service {call.path_value} will be created again: container {declarers[0].name} declares it"
+    return ServiceRemoved(removed=True, warnings=[warning])
+
+
+ROUTES = (
+    Route("GET", "/v1/services", _list_services, query=(NETWORK,)),
+    Route("POST", "/v1/services", _create_service, "service-create"),
+    Route("GET", "/v1/services/{service}", _get_service),
+    Route("PATCH", "/v1/services/{service}", _update_service, "service-update"),
+    Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove"),
+)

@@ -1,0 +1,1 @@
+"""The features that serve container runtimes."""

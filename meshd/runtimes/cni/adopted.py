@@ -1,0 +1,80 @@
+"""Gives an endpoint whose record was rebuilt after state loss (endpoints/adopt.py) back to its CNI runtime.
+
+The rebuilt record lacks the runtime's container id. So the endpoint is identified by the interface that the
+CNI executable finds in the namespace. prevResult is not enough, because a later container may have the same
+address and MAC.
+"""
+
+import msgspec
+
+from meshd.core.plan.recovered import is_recovered
+from meshd.errors import MeshdError
+from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.records import next_version
+from meshd.features.networks import networks
+from meshd.model import EndpointId, Kind
+from meshd.runtimes.cni.config import Config
+from meshd.runtimes.cni.records import CniCall
+from meshd.system.agent.locks import Locks
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+from meshd.system.kernel.devices import inside
+from meshd.system.kernel.namespace import Namespace
+
+
+def unclaimed(tables: Tables, locks: Locks, config: Config) -> list[EndpointId]:
+    """List the adopted endpoints that may be on the network named in ``config``.
+
+    An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
+    """
+    endpoints, attachments = tables.endpoints, tables.attachments
+    adopted = [
+        id_
+        # This set includes every adopted endpoint, and is faster to scan than all endpoints.
+        for id_ in locks.left
+        if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
+    ]
+    if not adopted:
+        return []
+    try:
+        meant = {networks.resolve(tables, config.network).id}
+    except MeshdError:
+        meant = {*networks.nameless(tables)}
+    return [id_ for id_ in adopted if endpoints[id_].network in meant]
+
+
+async def in_use_since_start(
+    tables: Tables, reconciler: Reconciler, kernel: Namespace, adoption: Adoption
+) -> set[EndpointId]:
+    """Return the endpoints whose records were loaded at start and whose containers are still running.
+
+    CNI's GC may have to keep these endpoints, even if the runtime does not list them. A record restored from
+    a backup can name an old container, while a newer container uses the device. That happens if the newer
+    container requested the same address, and so got the same device name. Raises KernelError.
+    """
+    inherited = adoption.inherited
+    same = {id_: at for id_, at in tables.attachments.items() if inherited.get(id_) == at}
+    ends = {at.host_if: at.parent_index for at in same.values()}
+    ended = await reconciler.in_kernel_thread(kernel.ended, ends)
+    return {id_ for id_, at in same.items() if at.host_if not in ended}
+
+
+async def claim(
+    tables: Tables, writer: RecordWriter, locks: Locks, call: CniCall, config: Config, owner: str, path: str
+) -> None:
+    """If the container's interface belongs to an adopted endpoint, record ``owner`` as its owner.
+
+    An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
+    is the path of the container's network namespace. Raises Unavailable (disk).
+    """
+    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    ips = {ip for ip, _ in seen.addresses}
+    for id_ in unclaimed(tables, locks, config):
+        endpoint, item = tables.endpoints[id_], tables.store.get(Kind.ATTACHMENT, id_)
+        if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):
+            claimed = msgspec.structs.replace(
+                tables.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
+            )
+            await writer.commit([next_version(tables, writer, item, claimed)])
+            return

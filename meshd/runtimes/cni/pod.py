@@ -1,0 +1,50 @@
+"""Makes the ADD of a Kubernetes pod wait for its NetworkPolicy rules and its labels."""
+
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+
+from meshd.core.state import pods
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.features.endpoints.request import CheckedRequest
+from meshd.model import Network
+from meshd.runtimes.cni.config import CniRefusal, Code
+from meshd.runtimes.cni.names import to_valid_name
+from meshd.runtimes.kubernetes import labels
+from meshd.runtimes.kubernetes.enforcer import Pod, PodEnforcer
+
+
+@contextlib.asynccontextmanager
+async def admitted(
+    enforcer: PodEnforcer, network: Network, wanted: CheckedRequest, args: Mapping[str, str]
+) -> AsyncIterator[CheckedRequest]:
+    """Yield the request for an attach, with the pod's UID and labels. ``args`` is CNI_ARGS.
+
+    Raises Unavailable if the pod's rules are unknown, and CniRefusal if they cannot be enforced.
+    """
+    pod = Pod(*(args.get(f"K8S_POD_{field}", "") for field in ("NAMESPACE", "NAME", "UID")))
+    if pod.namespace:
+        enforcer.resume_if_set_up()
+    if not is_kubernetes(network):
+        if all(pod) and wanted.request.ifname == pods.PRIMARY_IFNAME and enforcer.enforcing:
+            what = f"this node enforces NetworkPolicy, but {network.name} was created without --kubernetes"
+            raise CniRefusal(Code.INVALID, what, "use a pod network, or run: meshctl kubernetes teardown")
+        yield wanted
+    elif not all(pod):
+        # Old runtimes pass no UID. Nor does podman 4, which repeats the container's name as the namespace.
+        if (
+            pod.namespace
+            and "K8S_POD_INFRA_CONTAINER_ID" in args
+            and pod.namespace != pod.name
+            and enforcer.enforcing
+        ):
+            what = "CNI_ARGS: K8S_POD_UID is missing, so the pod's NetworkPolicy rules cannot be known"
+            raise CniRefusal(Code.ENVIRONMENT, what, "upgrade the container runtime")
+        yield wanted
+    elif not enforcer.enforcing:
+        yield wanted._replace(pod_uid=to_valid_name(pod.uid))
+    else:
+        async with enforcer.admitting(pod) as entry:
+            combined = labels.combine(wanted.labels, entry.labels)
+            yield wanted._replace(
+                pod_uid=to_valid_name(pod.uid), labels=combined.labels, pod_labels=combined.copied
+            )

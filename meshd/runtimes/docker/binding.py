@@ -1,0 +1,344 @@
+"""Maps Docker networks to meshd networks.
+
+Docker sends a network's options only when it creates the network, so the mapping is stored on this host's
+disk. With ``-o network=NAME``, the Docker network maps to that network. Otherwise it maps to the network with
+the same subnets, which is created if no host has done so yet. If two hosts create such a network
+concurrently, both use the one with the lower id once gossip has spread the two records.
+
+This module never calls Docker, because Docker is blocked waiting for the answer.
+"""
+
+import ipaddress
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import trio
+
+from meshd import shell
+from meshd.core.state.addresses.layout import Layout, parse_address
+from meshd.core.state.addresses.singles import grant_index_of, index_or_hash, pseudo_network_id
+from meshd.core.state.networks.docker import (
+    LABEL,
+    SHORT_ID,
+    CreateArguments,
+    check_kind,
+    check_matches,
+    read,
+    record_id,
+)
+from meshd.core.state.networks.lan import parent_of
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
+from meshd.features.endpoints import reserved
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import detach
+from meshd.features.networks import networks, twins
+from meshd.features.networks.ensure import creation_lock
+from meshd.features.networks.removal import remove_network
+from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
+from meshd.runtimes.docker.ownership import OWNER
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.tables import Tables
+from meshd.system.agent.writer import RecordWriter
+
+
+def owner(docker_network: str, docker_endpoint: str = "") -> str:
+    """Return the string that identifies a Docker endpoint in its attachment record (Attachment.owner).
+
+    Without ``docker_endpoint``, the result is the prefix that all endpoints of the Docker network share.
+    """
+    return f"{OWNER}/{docker_network}/{docker_endpoint}"
+
+
+def endpoint_of(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId | None:
+    """Find an endpoint by Docker's ids."""
+    return next(iter(tables.attachments.of_owner(owner(docker_network, docker_endpoint))), None)
+
+
+def _key(docker_id: str) -> Key:
+    return Key(Kind.DOCKER_NETWORK, record_id(docker_id))
+
+
+def binding_of(tables: Tables, docker_id: str) -> DockerNetwork | None:
+    """Return this host's record of a Docker network, or None."""
+    item = tables.store.get(*_key(docker_id))
+    return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
+
+
+def _all_bindings(tables: Tables) -> list[DockerNetwork]:
+    items = tables.store.live(Kind.DOCKER_NETWORK)
+    return [item.body for item in items if isinstance(item.body, DockerNetwork)]
+
+
+def with_own_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
+    """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
+    found = set()
+    for each in _all_bindings(tables):
+        with suppress(MeshdError):
+            if each.ours and (
+                not network or ((to := network_of(tables, each.docker_id)) and to.id == network)
+            ):
+                found.add(each.docker_id)
+    return frozenset(found)
+
+
+def network_of(tables: Tables, docker_id: str) -> Item | None:
+    """Return the network that a Docker network maps to, or None if the caller must recreate it.
+
+    None means that the network was created for Docker and has since been removed. Raises NotFound if this
+    host has no record of the Docker network, or if a network chosen with ``-o network=NAME`` was removed.
+    """
+    binding, short_id = binding_of(tables, docker_id), docker_id[:SHORT_ID]
+    if binding is None:
+        raise NotFound(
+            f"meshd has no record of Docker network {short_id}: "
+            "meshd's state on this host was lost, or restored from a backup",
+            f"docker network rm {short_id}, then recreate it",
+        )
+    if binding.request:
+        return _find_matching(tables, binding)
+    for item in networks.live(tables):
+        if item.id == binding.network:
+            return item
+    for item in networks.live(tables):
+        if networks.facts(item).name == binding.name and _has_subnets(item, binding.subnets):
+            return item
+    if twins.heir(tables, binding.network) is not None:
+        raise NotFound(
+            f"network {binding.name} was created twice, and the one that remains has other subnets",
+            f"docker network rm {short_id}, then {shell.meshctl('docker', 'create', binding.name)}",
+        )
+    raise NotFound(
+        f"network {binding.name}, which backs this Docker network, was removed",
+        f"docker network rm {short_id}; recreate it with meshctl network create and meshctl docker create",
+    )
+
+
+def _has_subnets(item: Item, subnets: Sequence[Subnet]) -> bool:
+    """Return whether a network has these subnets, with the same gateways where Docker specifies any."""
+    there = {subnet.cidr: subnet.gateway for subnet in networks.facts(item).subnets}
+    return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
+
+
+async def ensure(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) -> Item:
+    """Return the network that a Docker network maps to, recreating it if necessary.
+
+    Raises the errors of ``network_of`` and networks.create_network.
+    """
+    if (item := network_of(cluster, docker_id)) is not None:
+        return item
+    async with cluster.locks.docker_network_lock:
+        if (binding := binding_of(cluster, docker_id)) is not None:
+            asked = _stored_request(binding)
+            async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
+                item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
+    if item is None:
+        raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
+    return item
+
+
+def _stored_request(binding: DockerNetwork) -> NetworkRequest:
+    """Return the stored request from which the meshd network can be recreated.
+
+    Raises Conflict if a newer version of meshd stored the request and this version cannot read it.
+    """
+    try:
+        return msgspec.json.decode(binding.request, type=NetworkRequest)
+    except msgspec.ValidationError as error:
+        raise Conflict(
+            f"network {binding.name} no longer exists, and this version of meshd cannot recreate it: {error}",
+            f"docker network rm {binding.docker_id[:SHORT_ID]}, then recreate it",
+        ) from None
+
+
+async def ensure_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) -> Item | None:
+    """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
+
+    It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
+    of ``ensure``.
+    """
+    for binding in _all_bindings(cluster):
+        if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
+            return await ensure(cluster, cluster_lock, binding.docker_id)
+    return with_subnets(cluster, [cidr])
+
+
+def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
+    """Find the network that has these subnets, possibly among others.
+
+    Raises Conflict if the matching networks have different parent interfaces, because Docker does not say
+    which LAN it means.
+    """
+    found = _networks_with_subnets(tables, cidrs)
+    if len({parent_of(networks.facts(item)) for item in found}) > 1:
+        names = sorted(networks.facts(item).name for item in found)
+        option = f"network={names[0]}"
+        raise Conflict(
+            f"networks {' and '.join(names)} have subnet {cidrs[0]}; nothing was created",
+            f"choose one with {shell.meshctl('docker', 'create', names[0])}, "
+            f"or pass {shell.command('-o', option, '--ipam-opt', option)} to docker network create",
+        )
+    return found[0] if found else None
+
+
+def _find_matching(tables: Tables, binding: DockerNetwork) -> Item | None:
+    """Find the meshd network that has a Docker network's subnets and parent interface."""
+    parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
+    found = _networks_with_subnets(tables, [subnet.cidr for subnet in binding.subnets])
+    return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
+
+
+def _networks_with_subnets(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
+    """List the networks that have these subnets, sorted by id but with those used on this host first.
+
+    There can be several if hosts created them during a partition.
+    """
+    found = [
+        item
+        for item in networks.live(tables)
+        if cidrs and {*cidrs} <= {subnet.cidr for subnet in networks.facts(item).subnets}
+    ]
+    return sorted(found, key=lambda item: (not tables.endpoints.count_by_host(item.id)[tables.me], item.id))
+
+
+async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted: CreateArguments) -> Item:
+    """Find or create the network for a new Docker network, and store the mapping. Idempotent.
+
+    Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
+    """
+    cluster = endpoint_ctx.cluster
+    async with cluster.locks.docker_network_lock:
+        if (item := _existing_network(cluster, wanted.docker_id)) is not None:
+            return item
+        if (name := wanted.options.get("network")) is not None:
+            for other in sorted(wanted.options.keys() - {"network"}):
+                what = f"option {other[:80]} does not apply to network {name[:80]}, which already exists"
+                raise BadRequest(what, "omit it; -o network= is the only option needed")
+            item = networks.resolve(cluster, name)
+            check_matches(networks.facts(item), wanted)
+            await _store_binding(cluster, endpoint_ctx, wanted, item, "")
+            return item
+        asked = read(wanted)
+        async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
+            there = with_subnets(cluster, asked.subnets)
+            if there is not None:
+                check_matches(networks.facts(there), wanted)
+                check_kind(networks.facts(there), asked, wanted.options)
+            item = there or await networks.create_network(cluster, asked)
+        try:
+            await _store_binding(cluster, endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
+        except BaseException:
+            if there is None:
+                with trio.CancelScope(shield=True):
+                    await remove_network(cluster, item.id.hex())
+            raise
+        return item
+
+
+async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: str) -> None:
+    """Rebuild the lost record of a Docker network, if exactly one network contains the address ``ip``.
+
+    Raises BadRequest, Unavailable (disk).
+    """
+    if not ip or binding_of(tables, docker_id) is not None:
+        return
+    address = parse_address(ip)
+    found = [
+        DockerNetwork(docker_id, id_, facts.name, facts.subnets)
+        for id_, facts in tables.networks.items()
+        if any(address in ipaddress.ip_network(subnet.cidr) for subnet in facts.subnets)
+    ]
+    if len(found) == 1:
+        await writer.commit([Item(*_key(docker_id), Version(0, 0, tables.me), found[0])])
+
+
+def _existing_network(tables: Tables, docker_id: str) -> Item | None:
+    try:
+        return network_of(tables, docker_id)
+    except NotFound:
+        return None
+
+
+async def _store_binding(
+    cluster: Cluster, endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
+) -> None:
+    facts, layout = networks.facts(item), Layout.of(item)
+    kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
+    for ip in kept:
+        if not reserved.find(cluster.locks, item.id, (ip,)):
+            await reserved.reserve(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
+    aux = tuple(sorted({index_or_hash(layout, ip) for ip in kept}))
+    subnets = wanted.subnets or facts.subnets
+    network = b"" if request else item.id
+    binding = DockerNetwork(
+        wanted.docker_id, network, facts.name, subnets, request, aux, wanted.ours, tuple(kept)
+    )
+    key = _key(wanted.docker_id)
+    before = cluster.store.get(*key)
+    counter = before.version.counter + 1 if before is not None else 0
+    await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
+    for ip in kept:
+        reserved.drop(cluster, endpoint_ctx.adoption, item.id, ip)
+    reserve_aux(cluster, binding)
+
+
+def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
+    """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
+    item = _existing_network(tables, binding.docker_id)
+    if item is None:
+        return
+    layout, singles = Layout.of(item), pseudo_network_id(item.id)
+    kept = [(item.id, index, index) for index in binding.aux]
+    kept += [(singles, grant_index_of(ip), index_or_hash(layout, ip)) for ip in binding.aux_ips]
+    for network, place, index in kept:
+        if not tables.usage.of(network).holders.get(place):
+            tables.usage.reserve(network, place, _aux_id(binding.docker_id, index))
+
+
+def keep_all_aux(tables: Tables) -> None:
+    """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
+    for binding in _all_bindings(tables):
+        reserve_aux(tables, binding)
+
+
+def _aux_id(docker_id: str, index: int) -> bytes:
+    return record_id(f"aux {docker_id} {index}")
+
+
+async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str) -> None:
+    """Delete the record of a Docker network, and detach any endpoints that Docker left on it.
+
+    A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
+    Unavailable (disk).
+    """
+    async with cluster.locks.docker_network_lock:
+        binding = binding_of(cluster, docker_id)
+        if binding is None:
+            return
+        mine = owner(docker_id)
+        for id_ in [e for e, attachment in cluster.attachments.items() if attachment.owner.startswith(mine)]:
+            await detach(endpoint_ctx, id_, force=True)
+        for index in binding.aux:
+            cluster.usage.unreserve(_aux_id(docker_id, index))
+        await cluster.writer.commit([], [_key(docker_id)])
+        if binding.request:
+            await _remove(cluster, binding)
+
+
+async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
+    """Remove the meshd network that a Docker network maps to, if any host created it for Docker.
+
+    If Docker on another host still has a network that maps to it, the next container there recreates the
+    meshd network.
+    """
+    item = _find_matching(cluster, binding)
+    if item is None or LABEL not in networks.facts(item).labels:
+        return
+    if all(_existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
+        # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its
+        # Docker network then removes the meshd network.
+        with suppress(MeshdError):
+            await remove_network(cluster, item.id.hex())

@@ -1,0 +1,249 @@
+"""Follows the names, labels and health of Docker's containers, which Docker does not pass to a driver.
+
+Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
+
+Access to Docker's socket is equivalent to root, so the network-facing daemon does not have it. A separate
+program reads the names (namesender.py). When the first Docker network appears, the daemon connects to that
+program's socket, and systemd starts it. If the setting [docker] names is on, the daemon reads the names
+itself. A driver call waits for the names only on a network with a policy, and only briefly (joining.py).
+
+The same program sets up the containers' DNS proxies (dnsproxies.py), whatever that setting says.
+"""
+
+import contextlib
+import math
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.config import API_READ_BYTES
+from meshd.core.plan.source_routing import Way
+from meshd.errors import MeshdError
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.propagation import Propagation
+from meshd.features.networks import networks
+from meshd.features.policy.records import Policies
+from meshd.features.services.replyroutes import ReplyRoutes
+from meshd.features.services.table import ServiceTable
+from meshd.model import EndpointId, Kind
+from meshd.runtimes.docker import containerlabels, engine, helperlink
+from meshd.runtimes.docker.describe import Describer
+from meshd.runtimes.docker.dnsproxies import DnsProxies
+from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.helperlink import HelperLink
+from meshd.runtimes.docker.labelstore import LabelStore
+from meshd.runtimes.docker.ownership import OWNER, may_be_dockers
+from meshd.runtimes.docker.requesters import Requesters
+from meshd.system.agent import wakeups
+from meshd.system.agent.cluster import Cluster
+
+log = structlog.get_logger("meshd.docker")
+
+SOCKET = "docker-names.sock"
+RETRY_S = 5.0
+LINE_MAX_BYTES = 1 << 20
+ALARM = AlarmKind("docker-names", check="names")
+PATIENCE_S = 15.0  # a restart of Docker or of the helper raises no alarm
+UNREAD = "cannot read container names"
+RESTART = "systemctl restart meshd"
+
+
+class ContainerNames:
+    """Keeps endpoints' names up to date with Docker's, and keeps the helper unit connected.
+
+    ``run`` waits for the event ``wanted``, which is set once this host has a Docker network or endpoint.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        endpoint_ctx: EndpointContext,
+        resolver: Resolver,
+        propagation: Propagation,
+        service_table: ServiceTable,
+        policies: Policies,
+    ) -> None:
+        self._policies = policies
+        self._propagation = propagation
+        self._cluster, self._socket = cluster, Path(cluster.settings.host.run_dir, SOCKET)
+        self.wanted = trio.Event()
+        self.describer = Describer(cluster)
+        self.proxies = DnsProxies(cluster, resolver, service_table)
+        self.requesters = Requesters(cluster, endpoint_ctx, self.proxies, self.wanted.set)
+        self._labels = LabelStore(cluster.settings.host.state_dir)
+        self._reply_routes = ReplyRoutes(cluster, cluster.alarms, service_table, self._add_routes)
+        self._failure: Exception | None = None  # why the names cannot be read
+        self._failing_since = math.inf
+
+    async def run(self) -> None:
+        """Follow the container names for ever, reconnecting if the engine or the helper is down."""
+        if any(map(may_be_dockers, self._cluster.attachments.values())):
+            self.wanted.set()
+        self.proxies.expected = True
+        await self.wanted.wait()
+        direct = self._cluster.settings.docker.names
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.proxies.run)
+            nursery.start_soon(self._reply_routes.run)
+            if direct:
+                nursery.start_soon(self._repeat, self._follow_engine, True)
+            await self._repeat(self._follow_helper, not direct)
+
+    async def _repeat(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
+        """Call ``follow`` again whenever it ends. ``is_source`` says whether the names depend on it."""
+        while True:
+            began, failure = trio.current_time(), Exception("the connection was closed")
+            try:
+                await follow()
+            except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
+                failure = _first_exception(errors)
+            except* Exception as errors:  # a bug here must not stop the daemon
+                log.error("reading container names failed", exc_info=_first_exception(errors))
+            if is_source:
+                log.info(
+                    "cannot read container names for now", error=engine.describe_error(failure), seldom=True
+                )
+                self._failure = failure
+                self.review()
+            # Starting containers need the helper, so replace one that had worked at once.
+            with trio.CancelScope() as backoff:
+                if follow == self._follow_helper and not isinstance(failure, trio.TooSlowError):
+                    self.proxies.backoff = backoff
+                await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
+
+    def review(self) -> None:
+        """Raise the alarm docker-names if Docker's containers have been without names for a while."""
+        cluster, now = self._cluster, trio.current_time()
+        if any(cluster.store.live(Kind.DOCKER_NETWORK)) and self._socket.exists():
+            self.wanted.set()  # containers that were meant to join the network may have labels to report
+        # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
+        has_docker = any(each.owner.startswith(f"{OWNER}/") for each in cluster.attachments.values())
+        alarm = self._alarm() if has_docker else None
+        self._failing_since = min(self._failing_since, now) if alarm else math.inf
+        is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)
+        cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)
+
+    def _alarm(self) -> Alarm | None:
+        settings, failure = self._cluster.settings.docker, self._failure
+        start_docker = f"start Docker, or correct [docker] socket in {self._cluster.source} and run"
+        if self.proxies.trouble and not settings.names:
+            return ALARM(f"{UNREAD}: {self.proxies.trouble}", start_docker, remedy=RESTART)
+        if failure is None:
+            return None
+        if not settings.names:
+            return ALARM(
+                f"{UNREAD}, and containers may not resolve the cluster's names: the unit meshd-docker-names "
+                f"does not answer ({engine.describe_error(failure)})",
+                "see journalctl -u 'meshd-docker-names*', and run",
+                remedy="systemctl restart meshd-docker-names.socket",
+            )
+        summary = f"{UNREAD}: {settings.socket}: {engine.describe_error(failure)}"
+        if not isinstance(failure, PermissionError):
+            return ALARM(summary, start_docker, remedy=RESTART)
+        turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
+        return ALARM(
+            summary,
+            "add the daemon's user to the socket's group, which amounts to root, and restart meshd; "
+            "under systemd, turn off [docker] names instead",
+            remedy=f"{turn_off} && {RESTART}",
+        )
+
+    async def _follow_engine(self) -> None:
+        async with contextlib.aclosing(engine.follow(self._cluster.settings.docker.socket)) as source:
+            async for endpoints in source:
+                await self._describe(endpoints)
+
+    async def _follow_helper(self) -> None:
+        """Use the helper program namesender.py until it exits or hangs."""
+
+        async def serve(channel: trio.socket.SocketType) -> None:
+            await self.proxies.serve(HelperLink(channel))
+            nursery.cancel_scope.cancel()
+
+        settings = self._cluster.settings
+        self.proxies.end_backoff()
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            with trio.socket.from_stdlib_socket(ours) as channel, theirs:
+                async with await trio.open_unix_socket(str(self._socket)) as stream:
+                    await helperlink.send(stream.socket, b"\n", [theirs])
+                    theirs.close()
+                    async with (
+                        trio.open_nursery() as nursery,
+                        contextlib.aclosing(_helper_descriptions(stream)) as source,
+                    ):
+                        nursery.start_soon(serve, channel)
+                        async for endpoints in source:
+                            if not settings.docker.names:
+                                await self._describe(endpoints)
+                        nursery.cancel_scope.cancel()
+        finally:
+            self.proxies.note_helper_unreachable()
+
+    async def _add_routes(self, key: str, ways: list[Way]) -> str:
+        if self.proxies.link is None:
+            return "the unit meshd-docker-names does not answer"
+        try:
+            with trio.fail_after(engine.ANSWER_S):
+                await self.proxies.link.ask("route", msgspec.json.encode((key, ways)).decode())
+        except (helperlink.HelperError, trio.TooSlowError) as error:
+            return engine.describe_error(error)
+        return ""
+
+    async def describe_early(self, id_: EndpointId, network: str, endpoint: str) -> None:
+        """Give a starting container's endpoint its names and labels, if the network's policy needs them.
+
+        Until it has those, every isolation selects it. ``network`` and ``endpoint`` are Docker's ids.
+        """
+        cluster = self._cluster
+
+        def is_pending() -> bool:
+            found = cluster.endpoints.get(id_)
+            return bool(found and found.labels_pending and self._policies.of(found.network).isolations)
+
+        if not is_pending() or (facts := await self.requesters.joining(network, endpoint)) is None:
+            return
+        facts = await self._labels.complete(facts)
+        if facts.labels is None or not is_pending():
+            return
+        on = networks.facts(networks.by_id(cluster, cluster.endpoints[id_].network))
+        if await self.describer.apply([containerlabels.without_service(facts, on)], starting=True):
+            await cluster.reconciler.settled()
+            with contextlib.suppress(MeshdError):
+                await self._propagation.wait(id_)
+
+    async def _describe(self, container: list[ContainerFacts]) -> None:
+        """Copy a container's names, labels and health to its endpoints."""
+        if self._failure is not None:
+            self._failure = None
+            self.review()
+        described = [await self._labels.complete(each) for each in container]
+        endpoints = await self.describer.apply(described)
+        if endpoints and described[0].sandbox:
+            self._reply_routes.container_changed(endpoints, described[0].sandbox[1], len(described))
+            self.proxies.reported(endpoints, described[0].sandbox)
+        await self.requesters.described(container, endpoints)
+        await self._labels.update(container)
+
+
+def _first_exception(error: Exception) -> Exception:
+    return _first_exception(error.exceptions[0]) if isinstance(error, ExceptionGroup) else error
+
+
+async def _helper_descriptions(stream: trio.SocketStream) -> AsyncGenerator[list[ContainerFacts], None]:
+    """Yield the container descriptions from the helper program, until it disconnects.
+
+    Raises trio.BrokenResourceError, msgspec.DecodeError.
+    """
+    rest = b""
+    while len(rest) <= LINE_MAX_BYTES and (some := await stream.receive_some(API_READ_BYTES)):
+        *lines, rest = (rest + bytes(some)).split(b"\n")
+        for line in lines:
+            yield msgspec.json.decode(line, type=list[ContainerFacts])

@@ -1,0 +1,24 @@
+"""The objects that Docker's network and IPAM drivers use."""
+
+from dataclasses import dataclass
+
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.context import EndpointContext
+from meshd.runtimes.docker.containernames import ContainerNames
+from meshd.runtimes.docker.dnsproxies import DnsProxies
+from meshd.runtimes.docker.requesters import Requesters
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+
+
+@dataclass(frozen=True)
+class DockerContext:
+    """Passed to each method of the plugin protocol."""
+
+    cluster: Cluster
+    endpoint_ctx: EndpointContext
+    cluster_lock: ClusterLock
+    resolver: Resolver
+    container_names: ContainerNames
+    dns_proxies: DnsProxies
+    requesters: Requesters

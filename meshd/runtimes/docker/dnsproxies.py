@@ -1,0 +1,441 @@
+"""Runs a DNS proxy in each Docker container that is on a meshd network, and checks that names resolve there.
+
+Docker's resolver forwards unknown names from the host (version 28 and later, or a resolver on the host's
+loopback interface), or not at all (internal networks). So meshd takes the container's queries before Docker's
+resolver does (intercept.py), answers those for cluster names, and passes on the rest (dns/proxy.py).
+"""
+
+import contextlib
+import errno
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NoReturn
+
+import structlog
+import trio
+
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.features.dns import message
+from meshd.features.dns.proxy import BEAT_S, Proxy, Socket
+from meshd.features.dns.resolvconf import servers
+from meshd.features.dns.server import Resolver, connections_max
+from meshd.features.dns.shares import FairSlots
+from meshd.features.dns.standby import DRAIN_S
+from meshd.features.dns.zone import DOMAIN, Client, contains
+from meshd.features.services.table import ServiceTable
+from meshd.model import Address, EndpointId, text_ip
+from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
+from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.runtimes.docker.ownership import OWNER
+from meshd.runtimes.docker.sandboxes import Sandbox, Sandboxes
+from meshd.runtimes.docker.watchedlookups import WatchedLookups
+from meshd.system.agent import wakeups
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.firewall import ownedtable
+
+log = structlog.get_logger("meshd.docker")
+
+SANDBOX_PREFIX = "docker:"  # precedes the sandbox's key in Attachment.netns_path
+
+PART_CHARS = 20_000  # a snapshot is sent in parts of this size
+IDLE_BEAT_S = 30.0  # how often the helper is checked while no container needs it
+START_S = 30.0  # how long a new helper has for its first answer, on a host that is busy booting
+ORPHAN_S = 60.0  # how long a proxy outlives its helper, without which it misses changes to Docker's names
+# How long a starting container waits for the helper, which may itself be starting. The wait ends
+# earlier once the helper is known to be down.
+JOIN_S = 20.0
+DESCRIBED_S = 8.0  # how long a container's first query for a cluster name waits for Docker's description
+FORWARDERS_S = 3.0  # how long an internal container's first outside query waits for its list of resolvers
+STARTING_S = 300.0  # how long after Join a busy Docker may still create the namespace
+CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
+DOCKERS_TYPES = (message.A, message.AAAA, message.PTR, message.MX)  # Docker forwards all other queries
+
+
+class _Container:
+    """A container with an endpoint on a meshd network. ``key`` is the path of its network namespace."""
+
+    def __init__(self, key: str, owner: "DnsProxies") -> None:
+        self.key, self._owner = key, owner
+        self.endpoints: frozenset[EndpointId] = frozenset()
+        self.id = ""  # Docker's id for the container, once it is known
+        self.life = trio.CancelScope()  # cancelled when the container has no endpoint left
+        self.session = trio.CancelScope()  # cancelled to start the proxy anew
+        self.starting = True  # whether Docker may have yet to create the namespace
+        self.intercepted = False  # whether the current helper has been asked to intercept its queries
+        self.proxy: Proxy | None = None
+        self.serving = trio.CancelScope()  # the scope of the latest proxy, which outlives its session
+        self.recent: dict[message.Question, None] = {}  # see directory.Proxied
+        self.failures = 0  # consecutive checks in which it could not resolve cluster names
+        self.bypass = ""  # see dnswarning.bypass
+        self.error = ""  # why the helper could not intercept its queries
+        self.forwarders: list[str] | None = None  # see sandboxes.forwarders
+        self.forwarders_known = False
+        self.waited = False  # whether a query has waited for the current helper to describe the container
+
+    async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
+        """Return meshd's reply to a request, or None if Docker's resolver must answer."""
+        owner, directory = self._owner, self._owner.resolver.directory
+        client, question = directory.container(self.endpoints), message.read(request)
+        if client is None:
+            return None
+        ours = directory.reply_to(client._replace(internal=False), question, tcp=tcp) if question else None
+        if ours is None and not client.internal:
+            return None
+        sandbox = await self._sandbox()
+        if sandbox is None:  # Docker may have the same name, and the container may have Docker's networks
+            if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
+                return ours.pack(request)
+            return None if owner.trouble else message.error(request, message.SERVFAIL)
+        if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
+            self.recent.pop(question, None)
+            return None
+        if ours and question:
+            directory.remember(self, question)
+        if ours is None and await self._is_internal_only(sandbox, client):
+            ours = directory.reply_to(client, question, tcp=tcp) if question else None
+            return ours.pack(request) if ours else message.error(request, message.REFUSED)
+        return None if ours is None else ours.pack(request)
+
+    async def _sandbox(self) -> Sandbox | None:
+        owner = self._owner
+        if not self.waited:
+            await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
+            self.waited = True
+        return owner.sandboxes.by_key.get(self.key)
+
+    def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
+        """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
+        owner = self._owner
+        holders = [
+            shortnames.Holder(owner.endpoints_of(each.key), network)
+            for network, each in owner.sandboxes.holders(sandbox, name)
+        ]
+        return name in sandbox.links or (
+            bool(holders)
+            and not shortnames.meshd_answers(
+                owner.cluster, owner.resolver, owner.service_table, self.endpoints, client, name, holders
+            )
+        )
+
+    async def _is_internal_only(self, sandbox: Sandbox, client: Client) -> bool:
+        """Return whether a container whose meshd networks are all internal must get no outside names.
+
+        Docker 20.10 would forward its queries from the host. But the container may also have one of Docker's
+        networks, or a resolver of its own, which Docker queries from inside the container.
+        """
+        cluster = self._owner.cluster
+        owners = [cluster.attachments[id_].owner for id_ in self.endpoints if id_ in cluster.attachments]
+        others = [each for each in sandbox.names if not any(binding.owner(each) in one for one in owners)]
+        # Endpoints that were rebuilt from the kernel do not say which of Docker's networks is theirs.
+        if sandbox.resolvers or len(others) > sum(not one.startswith(OWNER) for one in owners):
+            return False
+        with trio.move_on_after(FORWARDERS_S):  # daemon.json may name a resolver on the internal network
+            await self.read_forwarders(sandbox.container)
+        self.forwarders_known = True
+        networks = [cluster.networks[id_] for id_ in client.networks if id_ in cluster.networks]
+        ips = [Address(each, 0).packed for each in servers(self.forwarders or ()) if "%" not in each]
+        return not any(contains(network, ip) for network in networks for ip in ips)
+
+    def watched(self) -> WatchedLookups:
+        """Return the object that resolves the names in domain rules for this container."""
+        resolver, known = self._owner.resolver, self._owner.cluster.endpoints
+        return WatchedLookups(
+            resolver,
+            lambda: resolver.directory.watch_of(self.endpoints),
+            self._forwarders_for,
+            lambda: [text_ip(ip) for id_ in self.endpoints if id_ in known for ip in known[id_].ips],
+        )
+
+    async def _forwarders_for(self, name: str) -> list[str] | None:
+        """Return where Docker forwards a name ([] if unknown), or None if the name is not an outside one."""
+        owner = self._owner
+        client = owner.resolver.directory.container(self.endpoints)
+        if client is None or client.internal:
+            return None
+        if (sandbox := await self._sandbox()) is None:
+            return []
+        if self._is_dockers(sandbox, client, name):
+            return None
+        with trio.move_on_after(FORWARDERS_S):
+            await self.read_forwarders(sandbox.container)
+        self.forwarders_known = True
+        return self.forwarders or sandbox.resolvers
+
+    async def read_forwarders(self, container: str) -> None:
+        """Ask Docker where it forwards the container's queries, unless that is known."""
+        settings, link = self._owner.cluster.settings.docker, self._owner.link
+        if self.forwarders_known or not (settings.names or link):
+            return
+        with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
+            if link is None or settings.names:
+                self.forwarders = await sandboxes.forwarders(settings.socket, container)
+            else:
+                self.forwarders = await link.ask("forwarders", container)
+            self.forwarders_known = True
+
+    async def socket(self, kind: Verb) -> trio.socket.SocketType:
+        """Open a socket in the container's network namespace. Raises OSError."""
+        with trio.move_on_after(engine.ANSWER_S), contextlib.suppress(HelperError):
+            await self._owner.until(lambda: self.intercepted, DESCRIBED_S)  # the helper may be restarting
+            if self._owner.link is not None:
+                return (await self._owner.link.sockets(kind, self.key))[0]
+        raise OSError(errno.EIO, "the helper unit has opened no socket")
+
+
+class DnsProxies:
+    """Keeps a proxy in each container while the helper unit is connected (``serve``)."""
+
+    _nursery: trio.Nursery
+
+    def __init__(self, cluster: Cluster, resolver: Resolver, service_table: ServiceTable) -> None:
+        self.resolver = resolver
+        self.service_table = service_table
+        self.cluster = cluster
+        self._containers: dict[str, _Container] = {}
+        # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
+        self._reported: dict[EndpointId, tuple[str, str]] = {}
+        self._connections = FairSlots(connections_max(), trio.CancelScope.cancel)
+        self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
+        self.expected = False  # whether a starting container should wait for the helper
+        self.backoff: trio.CancelScope | None = None  # the wait for the next helper, unless the last one hung
+        self.link: HelperLink | None = None
+        self.sandboxes = Sandboxes()
+        self.trouble = ""  # why the helper cannot reach Docker
+
+    def changed(self) -> None:
+        """Note that a local endpoint was added, moved into a container or removed."""
+        self._changed.set()
+
+    def reported(self, endpoints: list[EndpointId], sandbox: tuple[str, str]) -> None:
+        """Note which container has these endpoints. Those rebuilt from the kernel have no other record."""
+        if any(self._reported.get(each) != sandbox for each in endpoints):
+            self._reported |= dict.fromkeys(endpoints, sandbox)
+            self.changed()
+
+    def endpoints_of(self, key: str) -> frozenset[EndpointId]:
+        """Return the endpoints of the container with this sandbox key."""
+        return self._containers[key].endpoints if key in self._containers else frozenset()
+
+    def proxy_of(self, endpoint: EndpointId) -> Proxy | None:
+        """Return the proxy that receives the queries of an endpoint's container, if it has one."""
+        return next((each.proxy for each in self._containers.values() if endpoint in each.endpoints), None)
+
+    async def prepare(self, key: str) -> None:
+        """Wait until the helper knows of a container that is joining a network, unless the helper is down."""
+
+        def is_ready() -> bool:
+            found = self._containers.get(key)
+            return not self.expected or (not self._changed.is_set() and (not found or found.intercepted))
+
+        self.end_backoff()
+        if self.expected:
+            self.changed()
+            await self.until(is_ready, JOIN_S)
+
+    async def until(self, holds: Callable[[], bool], seconds: float) -> None:
+        """Wait for at most ``seconds`` until a condition on this object holds."""
+        with trio.move_on_after(seconds):
+            while not holds():
+                await self._progress.wait()
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress = trio.Event()
+
+    def end_backoff(self) -> None:
+        """Try the helper again now, and have starting containers wait for the result."""
+        if self.backoff is not None:
+            self.backoff.cancel()
+            self.backoff, self.expected = None, True
+
+    def note_helper_unreachable(self) -> None:
+        """Note that the helper cannot be reached, so that starting containers do not wait for it."""
+        self.expected = False
+        self._notify()
+
+    async def run(self) -> None:
+        """Follow the containers until cancelled."""
+        self.resolver.proxy_of = self.proxy_of
+        await self.resolver.started.wait()
+        async with trio.open_nursery() as self._nursery:
+            while True:
+                self._changed = trio.Event()
+                wanted = self._wanted_containers() if self.resolver.serves else {}
+                if wanted and not self._containers:
+                    self._beat_now.set()
+                for key in self._containers.keys() - wanted.keys():
+                    self._containers.pop(key).life.cancel()
+                for key, endpoints in wanted.items():
+                    if (container := self._containers.get(key)) is None:
+                        container = self._containers[key] = _Container(key, self)
+                        self._nursery.start_soon(self._supervise, container)
+                    container.endpoints = frozenset(endpoints)
+                    container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
+                self.resolver.directory.outdated.set()
+                self._review()
+                self._notify()
+                await self._changed.wait()
+
+    def _wanted_containers(self) -> dict[str, list[EndpointId]]:
+        """Return each container's endpoints by its key, except for containers that are only on the LAN."""
+        cluster = self.cluster
+        self._reported = {id_: each for id_, each in self._reported.items() if id_ in cluster.attachments}
+        found: dict[str, list[EndpointId]] = {}
+        for id_, attachment in cluster.attachments.items():
+            if id_ in self._reported:
+                found.setdefault(self._reported[id_][1], []).append(id_)
+            elif attachment.netns_path.startswith(SANDBOX_PREFIX):
+                found.setdefault(attachment.netns_path.removeprefix(SANDBOX_PREFIX), []).append(id_)
+
+        def uses_name_server(id_: EndpointId) -> bool:
+            endpoint = cluster.endpoints.get(id_)
+            network = cluster.networks.get(endpoint.network) if endpoint else None
+            return network is not None and network.driver not in LAN_DRIVERS
+
+        return {key: ids for key, ids in found.items() if any(map(uses_name_server, ids))}
+
+    async def serve(self, link: HelperLink) -> None:
+        """Use a connected helper until it exits. Raises trio.TooSlowError if it hangs."""
+        self.link = link
+        self._restart_all()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._beat, link)
+                nursery.start_soon(self._send_snapshots, link)
+                await link.run(self._on_news)
+                nursery.cancel_scope.cancel()
+        finally:
+            self.link, self.trouble = None, ""
+            self._restart_all()
+
+    def _restart_all(self) -> None:
+        for container in self._containers.values():
+            container.intercepted, container.failures = False, 0
+            container.session.cancel()
+        self._review()
+        self._notify()
+
+    def _on_news(self, news: Described | EngineState) -> None:
+        if isinstance(news, Described):
+            self.sandboxes.put(news.sandbox)
+        else:
+            self.sandboxes, self.trouble = Sandboxes(), news.error
+            for container in self._containers.values():
+                container.waited = False
+        self._notify()
+
+    async def _send_snapshots(self, link: HelperLink) -> None:
+        async with contextlib.aclosing(self.resolver.directory.snapshots(self._containers)) as snapshots:
+            async for text in snapshots:
+                for start in range(0, len(text) + PART_CHARS, PART_CHARS):  # the last part is empty
+                    await link.ask("snapshot", text[start : start + PART_CHARS])
+
+    async def _beat(self, link: HelperLink) -> NoReturn:
+        """Ping the helper, so that each side notices if the other hangs."""
+        patience = START_S
+        while True:
+            self._beat_now = trio.Event()
+            with trio.fail_after(patience):
+                dropped = await link.ask("ping") or []
+            self.expected, patience = True, engine.ANSWER_S
+            for key in self._containers.keys() & dropped:
+                self._containers[key].serving.cancel()
+                self._containers[key].session.cancel()
+            with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
+                await self._beat_now.wait()
+
+    async def _supervise(self, container: _Container) -> None:
+        """Run a container's proxy, or check how the container fares without one, until it has left."""
+        until = trio.current_time() + STARTING_S
+        with container.life:
+            while True:
+                with trio.CancelScope() as container.session:
+                    try:
+                        if self.link is not None:
+                            await self._run_proxy(container, self.link)
+                    except* HelperError as errors:
+                        container.error = str(errors.exceptions[0])
+                    except* Exception as errors:  # a bug here must not stop the daemon
+                        log.error("a container's DNS proxy failed", exc_info=errors)
+                    if self.link and container.starting and not container.id and trio.current_time() < until:
+                        await trio.sleep(0.1)  # Docker may still be about to create the namespace
+                        continue
+                    await trio.sleep(RECHECK_S)
+                    await self._check(container, lambda: self._reaches_name_server(container))
+                    await trio.sleep(0 if container.failures == 1 else CHECK_S)
+        container.serving.cancel()
+        if self.link is not None and container.key not in self._containers:
+            with trio.move_on_after(engine.ANSWER_S):
+                await self.link.ask("release", container.key)
+
+    async def _run_proxy(self, container: _Container, link: HelperLink) -> None:
+        def answered() -> None:
+            self.resolver.queries["answered"] += 1
+
+        container.starting = container.starting and not container.id  # Docker reports it once it has started
+        await link.ask("await" if container.starting else "intercept", container.key)
+        container.intercepted = True
+        self._notify()
+        sockets = await link.sockets("listeners", container.key)
+        proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched())
+        container.proxy, container.error, container.starting = proxy, "", False
+        container.serving.deadline, container.serving = trio.current_time() + DRAIN_S, trio.CancelScope()
+        self._nursery.start_soon(_serve, container, proxy, sockets, container.serving)
+        try:
+            await trio.sleep(RECHECK_S)
+            while True:
+                await self._check(container, lambda: self._uses_proxy(container, link, proxy))
+                await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
+        finally:
+            container.proxy, container.bypass = None, ""
+            container.serving.deadline = trio.current_time() + ORPHAN_S
+
+    async def _uses_proxy(self, container: _Container, link: HelperLink, proxy: Proxy) -> bool:
+        """Return whether the proxy answers, and the container's resolv.conf sends its queries there."""
+        with trio.move_on_after(FORWARDERS_S), contextlib.suppress(HelperError):
+            container.bypass = dnswarning.bypass(
+                self.resolver, await link.ask("resolvers", container.key) or ()
+            )
+        return not container.bypass and await proxy.probe()
+
+    async def _check(self, container: _Container, resolves: Callable[[], Awaitable[bool]]) -> None:
+        before = container.failures
+        container.failures = 0 if await resolves() else before + 1
+        if before or container.failures:
+            self._review()
+
+    async def _reaches_name_server(self, container: _Container) -> bool:
+        """Return False if Docker does not forward the queries of a container without a proxy to meshd."""
+        if container.id:
+            await container.read_forwarders(container.id)
+        client, endpoints = self.resolver.directory.container(container.endpoints), self.cluster.endpoints
+        # Without a source of facts there is nothing to judge by, and the alarm docker-names says so.
+        if client is None or not container.forwarders_known:
+            return True
+        ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
+        return dnswarning.is_forwarded(self.resolver, container.forwarders, ips, internal=client.internal)
+
+    def _review(self) -> None:
+        endpoints = self.cluster.endpoints
+        failing = [
+            dnswarning.Failing(
+                min(names), each.proxy is not None, each.error if self.link else "", each.bypass
+            )
+            for each in self._containers.values()
+            if each.failures > 1
+            and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])
+        ]
+        self.cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
+
+
+async def _serve(container: _Container, proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope) -> None:
+    udp, tcp, table = sockets
+    with udp, tcp, scope:
+        try:
+            await proxy.run()
+        except* Exception as errors:  # a bug here must not stop the daemon
+            log.error("a container's DNS proxy failed", exc_info=errors)
+            container.session.deadline = trio.current_time() + RECHECK_S
+        finally:
+            await ownedtable.delete(partial(os.close, table.detach()))

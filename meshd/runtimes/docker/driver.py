@@ -1,0 +1,384 @@
+"""Docker's NetworkDriver calls.
+
+They are answered from this host's state and never depend on Docker, which is blocked waiting for the answer.
+
+When a container starts, dockerd (20.10 to 29) calls CreateEndpoint, Join and ProgramExternalConnectivity, and
+later occasionally EndpointOperInfo. When it stops, dockerd calls RevokeExternalConnectivity, Leave (and moves
+the container's end of the veth pair back to the host's namespace), and DeleteEndpoint. Each of the last three
+may never arrive, and any call may arrive twice.
+"""
+
+import ipaddress
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from meshd.core.plan.recovered import is_recovered
+from meshd.core.plan.source_routing import has_default_route
+from meshd.core.state import labels
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.networks.docker import SHORT_ID, CreateArguments
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.networks.subnets import parse_prefix
+from meshd.errors import AddressInUse, BadRequest, InUse, NotFound
+from meshd.features.addresses.per_family import endpoints_with_address
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints import amend, reserved
+from meshd.features.endpoints.attach import attach
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import detach, detach_ahead, release_vanished
+from meshd.features.endpoints.interface import default_routes, on_link_routes
+from meshd.features.endpoints.request import AttachRequest, Requester, check
+from meshd.features.networks import networks
+from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
+from meshd.runtimes.docker import binding as docker
+from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.context import DockerContext
+from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
+from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
+from meshd.system.http.body import convert, decode
+from meshd.system.kernel.namespace import Namespace
+
+ADDRESS_SPACE = "meshd"  # the only IPAM address space, because addresses are unique across the cluster
+ANY_POOLS = ("0.0.0.0/0", "::/0")
+"""The pools that Docker passes with ``--ipam-driver null``, which assigns no addresses."""
+
+NAME_SERVER_PREFIX = "169.254.53.52/31"
+"""The destination of a container's route to meshd's name server.
+
+On a network without a default route, a container already gets a /32 route to the name server. Docker rejects
+two routes to one destination, so this route uses a /31.
+"""
+
+# Prefix of the container's interface name. Docker appends a number, and does not tell the driver which.
+PREFIX = labels.DOCKER_IFNAME
+ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
+"""The keys accepted in an endpoint's ``--driver-opt``."""
+
+
+async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
+    """Answer Plugin.Activate with the list of drivers.
+
+    dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
+    has yet to start the containers that have a restart policy.
+    """
+    reserved.expire(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
+    await ctx.requesters.hold(booting=True)
+    return {"Implements": ["NetworkDriver", "IpamDriver"]}
+
+
+async def not_in_swarm(ctx: DockerContext, _ask: cnm.Empty) -> None:
+    """Refuse a call from a Swarm manager. Swarm manages only drivers with global scope, unlike meshd's."""
+    what = "meshd's networks have scope local: Swarm does not manage them"
+    raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
+
+
+# --- networks -----------------------------------------------------------------------------------------------
+async def create_network(ctx: DockerContext, ask: cnm.CreateNetwork) -> None:
+    """Map a new Docker network permanently to a meshd network."""
+    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(ask))
+    await ctx.requesters.hold()
+
+
+def _create_arguments(ask: cnm.CreateNetwork) -> CreateArguments:
+    options = ask.Options or {}
+    generic = convert(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
+    pools = [
+        pool for pool in [*(ask.IPv4Data or []), *(ask.IPv6Data or [])] if pool.Pool not in ("", *ANY_POOLS)
+    ]
+    aux = [address for pool in pools for address in (pool.AuxAddresses or {}).values()]
+    return CreateArguments(
+        docker_id=ask.NetworkID,
+        options=generic,
+        subnets=tuple(
+            Subnet(str(parse_prefix(pool.Pool, "subnet")), _without_prefix_length(pool.Gateway))
+            for pool in pools
+        ),
+        aux=tuple(map(_without_prefix_length, aux)),
+        internal=options.get(cnm.INTERNAL) is True,
+        ipv6=options.get(cnm.IPV6) is True,
+        ours=all(pool.AddressSpace == ADDRESS_SPACE for pool in pools),
+    )
+
+
+def _without_prefix_length(text: str) -> str:
+    return text.partition("/")[0]
+
+
+async def delete_network(ctx: DockerContext, ask: cnm.OfNetwork) -> None:
+    """Delete a Docker network's mapping. An unknown network counts as already deleted."""
+    await docker.unbind(ctx.cluster, ctx.endpoint_ctx, ask.NetworkID)
+
+
+# --- endpoints ----------------------------------------------------------------------------------------------
+async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
+    """Attach a container that is starting or being connected to the network."""
+    cluster = ctx.cluster
+    given = ask.Interface or cnm.Addresses()
+    await docker.bind_again(
+        cluster, cluster.writer, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
+    )
+    network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
+    layout = Layout.of(network)
+    said: dict[str, object] = {
+        "network": cluster.networks.display_name(network.id) or text_id(network.id),
+        "netns": {"cookie": UNKNOWN_NETNS},
+        "ifname": PREFIX,
+        "ips": [_without_prefix_length(ip) for ip in (given.Address, given.AddressIPv6) if ip],
+        "mac": given.MacAddress or None,
+    }
+    options = _options(ask)
+    if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
+        # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
+        said |= options
+    wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
+    ips = layout.parse_requested(wanted.request.ips)
+    await _detach_stale_holders(cluster, ctx.endpoint_ctx, network, ips, ask)
+    owner = docker.owner(ask.NetworkID, ask.EndpointID)
+    kept = await reserved.take(ctx.endpoint_ctx, network, ips)
+    requester = Requester(kept.requester if kept else None)
+    if not ips and not cluster.attachments.of_owner(owner):  # --ipam-driver null
+        requester = await ctx.requesters.identify(network.id)
+    wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
+    if kept is not None and kept.container and "name" not in (ask.Options or {}):
+        wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
+    try:
+        found = await attach(ctx.endpoint_ctx, wanted)
+    except InUse as error:
+        raise _with_ipam_hint(cluster, ask, error) from None
+    finally:
+        if kept is not None:
+            reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, kept.endpoint)
+    has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
+    # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
+    fixed_mac = networks.facts(network).driver == "ipvlan"
+    return cnm.CreatedEndpoint(
+        cnm.Addresses(
+            Address="" if given.Address else has.get(4, ""),
+            AddressIPv6="" if given.AddressIPv6 else has.get(16, ""),
+            MacAddress="" if given.MacAddress or fixed_mac else text_mac(found.endpoint.mac),
+        )
+    )
+
+
+def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
+    """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
+    said = ask.Options or {}
+    if said.get(cnm.IFNAME):
+        what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
+        raise BadRequest(what, "omit it (in Compose: interface_name)")
+    labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
+    others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
+    texts = convert(others | labelled, cnm.Strings, "--driver-opt")
+    aliases, allow = (
+        [*filter(None, map(str.strip, texts.get(key, "").split(",")))] for key in ("alias", "allow")
+    )
+    return {
+        "name": texts.get("name", ask.EndpointID[:SHORT_ID]),
+        "aliases": aliases,
+        "allow": allow,
+        "labels": labels.with_prefix(texts, labels.OPTION_PREFIX),
+    }
+
+
+def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
+    """Return the options that are not Docker's own (com.docker.*). Raises BadRequest for an unknown one."""
+    options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
+    for key in sorted(options.keys() - set(known)):
+        raise BadRequest(f"{flag} {key[:80]} is not a meshd option", f"known: {', '.join(known)}")
+    return options
+
+
+async def _detach_stale_holders(
+    tables: Tables,
+    endpoint_ctx: EndpointContext,
+    network: Item,
+    ips: Iterable[bytes],
+    ask: cnm.CreateEndpoint,
+) -> None:
+    """Detach the Docker network's other endpoints that hold any of ``ips``.
+
+    Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
+    """
+    others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
+    for id_ in dict.fromkeys(id_ for ip in ips for id_ in endpoints_with_address(tables, network, ip)):
+        attachment = tables.attachments.get(id_)
+        if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
+            await detach(endpoint_ctx, id_, force=True)
+
+
+def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
+    """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
+    binding = docker.binding_of(tables, ask.NetworkID)
+    if binding is None or binding.ours or not isinstance(error, AddressInUse):
+        return error
+    return InUse(
+        f"{error.what}; Docker's own IPAM assigned it again because it only tracks this engine's addresses",
+        "create the Docker network with --ipam-driver meshd, or with another --ip-range on each engine",
+        error.holders,
+    )
+
+
+async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
+    """Detach an endpoint.
+
+    Returns once the tombstone is on disk, without waiting tens of milliseconds for the link to be deleted.
+    """
+    cluster = ctx.cluster
+    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
+    if id_ is None:
+        return (
+            cnm.Empty()
+            if await _release_put_back(
+                cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx, ask.NetworkID
+            )
+            else cnm.UNCHANGED
+        )
+    container = cluster.attachments[id_].container
+    await detach_ahead(ctx.endpoint_ctx, id_)
+    await ctx.requesters.hold(container)
+    # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
+    # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
+    # endpoints that remain in that set.
+    cluster.locks.left.discard(id_)
+    return cnm.Empty()
+
+
+async def _release_put_back(
+    tables: Tables,
+    reconciler: Reconciler,
+    kernel: Namespace,
+    endpoint_ctx: EndpointContext,
+    docker_network: str,
+) -> bool:
+    """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
+
+    An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
+    have the id of an earlier container. Returns whether any endpoint was released.
+    """
+    mine, inherited = docker.owner(docker_network), endpoint_ctx.adoption.inherited
+    peers = {
+        at.peer_if: id_
+        for id_, at in tables.attachments.items()
+        if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
+    }
+    back = await reconciler.in_kernel_thread(kernel.links_exist, [*peers]) if peers else ()
+    await release_vanished(endpoint_ctx, [peers[name] for name in back])
+    return bool(back)
+
+
+async def oper_info(ctx: DockerContext, ask: cnm.OfEndpoint) -> dict[str, object]:
+    """Return meshd's id for the endpoint, and the name of its network."""
+    tables = ctx.cluster
+    id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
+    if id_ is None or (endpoint := tables.endpoints.get(id_)) is None:
+        return {"Value": {}}
+    network = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
+    return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
+
+
+async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
+    """Return the device that dockerd must move into the container, and the container's routes."""
+    cluster = ctx.cluster
+    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    cluster.locks.left.discard(id_)
+    cluster.locks.joined.add(id_)
+    await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
+    await amend.record_namespace(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
+    await ctx.dns_proxies.prepare(ask.SandboxKey)
+    await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
+    live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
+    endpoint = cluster.endpoints[id_]
+    network = networks.facts(networks.by_id(cluster, endpoint.network))
+    gateway = {4: "", 6: ""}
+    static = []
+    there = _existing_routes(cluster, id_)
+    for route in (*on_link_routes(network, endpoint), *default_routes(network, endpoint)):
+        via = route.via or (_nominal_gateway(network, endpoint, route.dst) if route.dst in ANY_POOLS else "")
+        if via:
+            gateway[ipaddress.ip_address(via).version] = via
+        elif route.dst not in there:
+            static.append(cnm.StaticRoute(route.dst, 1))
+    if _routes_name_server(cluster, ctx.resolver, id_):
+        static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
+    return cnm.Joined(
+        cnm.MovedDevice(cluster.attachments[id_].peer_if, PREFIX),
+        Gateway=gateway[4],
+        GatewayIPv6=gateway[6],
+        StaticRoutes=tuple(static),
+        DisableGatewayService=not gateway[4],
+    )
+
+
+def _routes_name_server(tables: Tables, resolver: Resolver, id_: EndpointId) -> bool:
+    """Return whether this endpoint should give its container a route to meshd's name server.
+
+    The route goes through the endpoint's IPv4 gateway. It keeps the name server reachable if Docker gives the
+    default route to another network. Only the first suitable endpoint of a container adds the route, and only
+    if this daemon serves DNS on this host.
+
+    The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
+    Docker would refuse to connect the container to any network whose subnet contains a resolver.
+    """
+    suitable = {
+        each
+        for each in {id_, *tables.attachments.in_same_namespace(tables.attachments[id_])}
+        & tables.endpoints.keys()
+        if (network := tables.networks.get(tables.endpoints[each].network)) is not None
+        and network.driver not in LAN_DRIVERS
+        and has_default_route(network)
+        and any(len(ip) == 4 for ip in tables.endpoints[each].ips)
+    }
+    return suitable == {id_} and bool(resolver.redirected)
+
+
+def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
+    """Return a placeholder gateway for ipvlan l3 and l3s, where the kernel never resolves a next hop.
+
+    Without a gateway, the default route would have to be a static route, and Docker fails if that is the
+    container's second default route. If several networks offer a gateway instead, Docker simply picks one.
+    """
+    mine = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
+    around = (each for each in network.subnets if any(ip in ipaddress.ip_network(each.cidr) for ip in mine))
+    return next((subnet.gateway for subnet in around), "")
+
+
+def _existing_routes(tables: Tables, id_: EndpointId) -> set[str]:
+    """Return the destinations that the container's other endpoints already route.
+
+    Docker refuses to start a container that is given the same route twice.
+    """
+    others = tables.attachments.in_same_namespace(tables.attachments[id_]) - {id_}
+    return {
+        route.dst
+        for other in others & tables.endpoints.keys()
+        if (network := tables.networks.get(tables.endpoints[other].network)) is not None
+        for route in on_link_routes(network, tables.endpoints[other])
+    }
+
+
+def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId:
+    """Find a live endpoint by Docker's ids. Raises NotFound."""
+    id_ = docker.endpoint_of(tables, docker_network, docker_endpoint)
+    if id_ is None or id_ not in tables.endpoints:
+        what = (
+            f"meshd has no endpoint {docker_endpoint[:SHORT_ID]}: "
+            "it was released because its link had disappeared"
+        )
+        raise NotFound(what, "restart the container with docker restart, or disconnect and reconnect it")
+    return id_
+
+
+async def leave(ctx: DockerContext, ask: cnm.OfEndpoint) -> None:
+    """Handle Leave: note that Docker is moving the container's interface back to the host's namespace.
+
+    If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
+    """
+    id_ = docker.endpoint_of(ctx.cluster, ask.NetworkID, ask.EndpointID)
+    if id_ is not None:
+        ctx.cluster.locks.left.add(id_)
+        # That job may also come first, and DeleteEndpoint then no longer knows the container.
+        await ctx.requesters.hold(ctx.cluster.attachments[id_].container)

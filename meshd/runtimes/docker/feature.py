@@ -1,0 +1,140 @@
+"""Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import trio
+
+from meshd.core.state.store import Change
+from meshd.features.base import Feature
+from meshd.features.diagnose import dockeradvice
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.propagation import Propagation
+from meshd.features.policy.records import Policies
+from meshd.features.services.table import ServiceTable
+from meshd.model import Attachment, EndpointId, Kind
+from meshd.runtimes.docker.networksync import NetworkSync
+from meshd.runtimes.docker.ownership import may_be_dockers
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+if TYPE_CHECKING:
+    from meshd.runtimes.docker.context import DockerContext
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.runtimes.docker.routes import ROUTES
+
+    return ROUTES
+
+
+class DockerFeature(Feature):
+    """Follows Docker's containers and networks."""
+
+    routes = (Deferred(("/v1/docker",), _routes),)
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        endpoint_ctx: EndpointContext,
+        cluster_lock: ClusterLock,
+        resolver: Resolver,
+        propagation: Propagation,
+        service_table: ServiceTable,
+        policies: Policies,
+    ) -> None:
+        self.cluster = cluster
+        self.resolver = resolver
+        self.network_sync = NetworkSync(cluster)
+        self.ctx: DockerContext | None = None  # None until Docker uses meshd on this host
+        self._endpoint_ctx = endpoint_ctx
+        self._cluster_lock = cluster_lock
+        self._propagation = propagation
+        self._service_table = service_table
+        self._policies = policies
+        self._in_use = trio.Event()
+
+    @on_demand
+    async def load(self) -> "DockerContext":
+        """Return the drivers' context. The first call creates it."""
+        from meshd.runtimes.docker.containernames import ContainerNames
+        from meshd.runtimes.docker.context import DockerContext
+
+        if self.ctx is None:
+            cluster, endpoint_ctx, resolver = self.cluster, self._endpoint_ctx, self.resolver
+            names = ContainerNames(
+                cluster, endpoint_ctx, resolver, self._propagation, self._service_table, self._policies
+            )
+            # dockerd's first requests arrive before the task that starts the helper. They must wait for it.
+            names.proxies.expected = True
+            self.ctx = DockerContext(
+                cluster, endpoint_ctx, self._cluster_lock, resolver, names, names.proxies, names.requesters
+            )
+            self._in_use.set()
+        return self.ctx
+
+    @on_demand
+    async def reserve_aux_addresses(self) -> None:
+        """At start-up, reserve the auxiliary addresses of this host's Docker networks."""
+        from meshd.runtimes.docker import binding
+
+        binding.keep_all_aux(self.cluster)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow Docker's containers and networks, and answer queries about paused containers."""
+        sync = self.network_sync
+        on_record: dict[int, Callable[[Change], None]] = {
+            Kind.ATTACHMENT: self._attachment_changed,
+            Kind.NETWORK: sync.network_changed,
+            Kind.LOCAL_NETWORK: sync.network_changed,
+            Kind.DOCKER_NETWORK: sync.docker_changed,
+        }
+        yield Hooks(
+            index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._note_use),
+            on_record=on_record,
+            tasks=[self._follow_containers],
+            jobs=[
+                Job(sync.start_if_due, polls=lambda: self.cluster.settings.docker.sync_networks),
+                Job(self._review, polls=lambda: self.ctx),
+            ],
+            queries=[
+                dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause),
+                dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log),
+            ],
+        )
+
+    def _note_use(self, change: Change) -> None:
+        if change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):
+            self._in_use.set()
+
+    async def _follow_containers(self) -> None:
+        await self._in_use.wait()
+        await (await self.load()).container_names.run()
+
+    def _attachment_changed(self, change: Change) -> None:
+        if self.ctx is not None:
+            if _is_dockers_attachment(change):
+                self.ctx.container_names.wanted.set()
+            self.ctx.dns_proxies.changed()
+
+    def _review(self) -> None:
+        if self.ctx is not None:
+            self.ctx.container_names.describer.review()
+            self.ctx.container_names.review()
+
+    async def _unpause(self, endpoint: EndpointId) -> str:
+        container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None
+        return dockeradvice.unpause(self.cluster.settings.docker, container) if container else ""
+
+    async def _health_log(self, endpoint: EndpointId) -> str:
+        container = self.ctx.container_names.describer.unhealthy.get(endpoint) if self.ctx else None
+        return dockeradvice.health_log(self.cluster.settings.docker, container) if container else ""
+
+
+def _is_dockers_attachment(change: Change) -> bool:
+    return isinstance(change.body, Attachment) and may_be_dockers(change.body)

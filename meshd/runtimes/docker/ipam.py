@@ -1,0 +1,236 @@
+"""Docker's IpamDriver calls.
+
+A pool is one subnet of a network. Its addresses come from the same allocator as those of attach, so they are
+unique across all engines in the cluster.
+
+Pools are not stored, because a pool's id holds everything: ``NETWORK|SUBNET|RANGE``. NETWORK is a network's
+id in hex. It may be empty, which means whichever network has SUBNET: Docker requests the pool before it
+creates the network.
+"""
+
+import ipaddress
+from functools import partial
+from typing import NamedTuple
+
+from meshd.core.plan import names
+from meshd.core.plan.recovered import is_recovered
+from meshd.core.state.addresses.layout import EXCLUDED, Ip, Layout, Prefix, parse_address
+from meshd.core.state.networks.pools import default_v4, default_v6
+from meshd.core.state.networks.request import taken_prefixes
+from meshd.core.state.networks.subnets import parse_prefix
+from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.features.addresses.per_family import endpoints_with_address
+from meshd.features.endpoints import reserved
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.detach import detach, release_vanished
+from meshd.features.endpoints.reclaim import with_dead_container
+from meshd.features.networks import networks
+from meshd.model import ID_BYTES, Item
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.context import DockerContext
+from meshd.runtimes.docker.driver import own_options
+from meshd.runtimes.docker.engine import NAME
+from meshd.runtimes.docker.ownership import OWNER
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+
+
+class Pool(NamedTuple):
+    """A parsed pool id. ``network`` is b"" if the subnet identifies the network."""
+
+    network: bytes
+    subnet: Prefix
+    range: Prefix | None
+
+    def __str__(self) -> str:
+        return f"{self.network.hex()}|{self.subnet}|{self.range or ''}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Pool":
+        """Parse a pool id. Raises BadRequest."""
+        network, _, rest = text.partition("|")
+        subnet, _, part = rest.partition("|")
+        try:
+            inner = ipaddress.ip_network(part) if part else None
+            return cls(bytes.fromhex(network), ipaddress.ip_network(subnet), inner)
+        except ValueError:
+            raise BadRequest(f"no meshd pool has the id {text[:80]!r}") from None
+
+
+async def _network_of(cluster: Cluster, cluster_lock: ClusterLock, pool: Pool) -> Item | None:
+    """Return the pool's network, or None if no network has the subnet yet.
+
+    A missing network is recreated if it had been created for Docker. Raises NotFound if the pool's id
+    names a network that was removed.
+    """
+    if not pool.network:
+        return await binding.ensure_subnet(cluster, cluster_lock, str(pool.subnet))
+    return networks.by_id(cluster, pool.network)
+
+
+async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.PoolGiven:
+    """Choose a Docker network's subnet: an existing network's, the requested one, or a free one."""
+    cluster = ctx.cluster
+    name = own_options(ask.Options, "ipam-opt", ("network",)).get("network")
+    wanted = parse_prefix(ask.Pool, "subnet") if ask.Pool else None
+    part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
+    found: Item | None
+    if name is not None:
+        found = networks.resolve(cluster, name)
+        subnet = _subnet(found, wanted, 6 if ask.V6 else 4)
+    else:
+        subnet = wanted or _random_free_prefix(cluster, ask.V6)
+        found = binding.with_subnets(cluster, [str(subnet)])
+    if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
+        raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
+    network = found.id if found is not None and name is not None else b""
+    data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
+    return cnm.PoolGiven(str(Pool(network, subnet, part)), str(subnet), data)
+
+
+def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
+    """Return the network's subnet ``wanted`` or, if that is None, its first of IP version ``family``.
+
+    Raises BadRequest or Conflict if the network has no such subnet.
+    """
+    name, subnets = networks.facts(item).name, [subnet.prefix for subnet in Layout.of(item).subnets]
+    if wanted in subnets:
+        return wanted
+    if wanted is not None:
+        what = f"network {name} has subnet {', '.join(map(str, subnets))}, not {wanted}"
+        raise Conflict(what, "omit --subnet, or specify the network's subnet")
+    for prefix in subnets:
+        if prefix.version == family:
+            return prefix
+    if family == 6:
+        raise BadRequest(f"network {name} has no IPv6 subnet", "omit --ipv6")
+    what = f"network {name} has no IPv4 subnet, but this Docker engine requests one"
+    raise BadRequest(what, "Docker 28 or later can create an IPv6-only network: --ipv4=false --ipv6")
+
+
+def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
+    """Pick a random unused prefix. Raises Unavailable."""
+    taken = taken_prefixes(cluster.claims, cluster.hosts.values())
+    pools, draw = cluster.settings.pools, cluster.entropy(ID_BYTES)
+    if v6:
+        return default_v6(draw, "overlay", pools.v6, cluster.secret, taken)
+    return default_v4(draw, "overlay", pools.v4, taken)
+
+
+def _gateway(item: Item, subnet: Prefix) -> str:
+    return next(s.gateway for s in networks.facts(item).subnets if s.cidr == str(subnet))
+
+
+async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[str, object]:
+    """Return the gateway's address, or reserve an address for the CreateEndpoint call that follows."""
+    pool = Pool.parse(ask.PoolID)
+    wanted = _parse_requested(ask.Address, pool.subnet)
+    gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
+    try:
+        item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
+    except NotFound:
+        hint = (
+            "remove this network with docker network rm, "
+            "then recreate it with meshctl network create and meshctl docker create"
+        )
+        raise NotFound(f"the network that had subnet {pool.subnet} was removed", hint) from None
+    length = pool.subnet.prefixlen
+    if gateway:
+        given = _as_gateway(item, pool.subnet, wanted)
+    # Docker requests each --aux-address before it creates the network. Nothing needs to be reserved, because
+    # the new network will exclude that address.
+    elif item is None:
+        if wanted is None:
+            hint = "remove this network with docker network rm, then recreate it"
+            raise NotFound(f"no network has subnet {pool.subnet}", hint)
+        given = wanted
+    elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
+        given = wanted  # an --aux-address; the host that created the network has already excluded it
+    else:
+        want = None if wanted is None else wanted.packed
+        if want is not None:
+            await _detach_stale_holder(ctx.cluster, ctx.endpoint_ctx, item, want)
+        name = _container_name(ask)
+        identify = partial(ctx.requesters.identify, item.id, name)
+        found = await reserved.reserve(ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify)
+        ip = next(ip for ip in found.allocation.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
+        given = ipaddress.ip_address(ip)
+        # If the pool is full, the address is from another subnet of the network, whose prefix length may
+        # differ.
+        length = Layout.of(item).length_of(ip)
+    return {"Address": f"{given}/{length}", "Data": {}}
+
+
+def _container_name(ask: cnm.RequestAddress) -> str:
+    """Return the container's name, or "" if Docker does not pass it or it is not a valid endpoint name."""
+    name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
+    return name if isinstance(name, str) and NAME.fullmatch(name) else ""
+
+
+def _parse_requested(text: str, subnet: Prefix) -> Ip | None:
+    if not text:
+        return None
+    address = parse_address(text.partition("/")[0], "address ")
+    if address.version != subnet.version or address not in subnet:
+        raise BadRequest(
+            f"address {address} is outside subnet {subnet}", "choose an address inside the subnet"
+        )
+    return address
+
+
+def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
+    """Return the gateway. For a network that does not exist yet, use ``wanted`` or the first address."""
+    if item is None:
+        return wanted or subnet.network_address + 1
+    there = parse_address(_gateway(item, subnet))
+    if wanted not in (None, there):
+        what = f"the gateway of network {networks.facts(item).name} is {there} on every host, not {wanted}"
+        raise Conflict(what, f"omit --gateway, or specify --gateway {there}")
+    return there
+
+
+async def _detach_stale_holder(
+    cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, ip: bytes
+) -> None:
+    """Detach a stale Docker endpoint that holds the address ``ip``.
+
+    Docker forgets an endpoint without deleting it if dockerd was killed or meshd was down. The endpoint is
+    stale if its link disappeared with the container, or was moved back to the host.
+    """
+    for id_ in endpoints_with_address(cluster, item, ip):
+        attachment = cluster.attachments.get(id_)
+        if attachment is not None and is_recovered(attachment):
+            await release_vanished(
+                endpoint_ctx,
+                await with_dead_container(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_]),
+            )
+        if attachment is None or not attachment.owner.startswith(f"{OWNER}/"):
+            continue
+        link = attachment.host_if
+        if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:
+            # Assume that a macvlan or ipvlan is still in use: looking for it inside the container is too
+            # slow.
+            continue
+        there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
+        if link not in there or id_ in cluster.locks.left:
+            await detach(endpoint_ctx, id_, force=True)
+
+
+async def release_address(ctx: DockerContext, ask: cnm.ReleaseAddress) -> None:
+    """Free an address. If a stale endpoint that Docker failed to delete still has it, detach that too.
+
+    A request without a pool is ignored: meshd's network driver chose that address, and has already freed it.
+    """
+    cluster = ctx.cluster
+    if not ask.PoolID:
+        return
+    pool = Pool.parse(ask.PoolID)
+    address = parse_address(ask.Address.partition("/")[0], "address ")
+    try:
+        item = await _network_of(cluster, ctx.cluster_lock, pool)
+    except NotFound:
+        return
+    if item is not None:
+        reserved.drop(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
+        await _detach_stale_holder(cluster, ctx.endpoint_ctx, item, address.packed)

@@ -1,0 +1,148 @@
+"""Dispatches and authorises the methods of Docker's plugin protocol.
+
+An error is returned as one sentence with HTTP status 200. With any other status, dockerd would put the
+method's name in front of the message.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import structlog
+import trio
+
+from meshd import shell
+from meshd.errors import Conflict, Forbidden, MeshdError
+from meshd.features.endpoints.reclaim import reclaim_and_retry
+from meshd.runtimes.docker import driver, ipam, ports
+from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.context import DockerContext
+from meshd.runtimes.docker.responses import refusal, refuse, response
+from meshd.system.http.body import decode
+from meshd.system.http.credentials import Access
+from meshd.system.http.exchange import Request, Response, audit
+
+NO_METHOD = "404 page not found"
+"""dockerd takes this text to mean that a plugin does not implement a method."""
+
+
+class Method(NamedTuple):
+    """One method of the protocol."""
+
+    form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
+    call: Callable[[DockerContext, Any], Awaitable[object]]  # returns the response, or None for an empty one
+    verb: str = ""  # the call's name in the audit log; "" if successful calls are not logged
+
+
+def _constant_method(answer: dict[str, Any]) -> Method:
+    async def call(_ctx: DockerContext, _ask: cnm.Empty) -> dict[str, Any]:
+        return answer
+
+    return Method(cnm.Empty, call)
+
+
+METHODS: dict[str, Method] = {
+    "/Plugin.Activate": Method(cnm.Empty, driver.activate),
+    # With Scope "global", Swarm would manage the networks, and Swarm does not accept this kind of driver.
+    "/NetworkDriver.GetCapabilities": _constant_method({"Scope": "local", "ConnectivityScope": "global"}),
+    "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
+    "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
+    "/NetworkDriver.CreateEndpoint": Method(cnm.CreateEndpoint, driver.create_endpoint, "docker-attach"),
+    "/NetworkDriver.EndpointOperInfo": Method(cnm.OfEndpoint, driver.oper_info),
+    "/NetworkDriver.DeleteEndpoint": Method(cnm.OfEndpoint, driver.delete_endpoint, "docker-detach"),
+    "/NetworkDriver.Join": Method(cnm.Join, driver.join),
+    "/NetworkDriver.Leave": Method(cnm.OfEndpoint, driver.leave),
+    "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, ports.program, "docker-publish"),
+    "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
+    "/NetworkDriver.DiscoverNew": _constant_method({}),  # hosts are discovered by gossip
+    "/NetworkDriver.DiscoverDelete": _constant_method({}),
+    "/NetworkDriver.AllocateNetwork": Method(cnm.Empty, driver.not_in_swarm),
+    "/NetworkDriver.FreeNetwork": Method(cnm.Empty, driver.not_in_swarm),
+    "/IpamDriver.GetCapabilities": _constant_method(
+        {"RequiresMACAddress": False, "RequiresRequestReplay": False}
+    ),
+    "/IpamDriver.GetDefaultAddressSpaces": _constant_method(
+        {"LocalDefaultAddressSpace": driver.ADDRESS_SPACE, "GlobalDefaultAddressSpace": driver.ADDRESS_SPACE}
+    ),
+    "/IpamDriver.RequestPool": Method(cnm.RequestPool, ipam.request_pool),
+    "/IpamDriver.ReleasePool": _constant_method({}),  # pools are not stored
+    "/IpamDriver.RequestAddress": Method(cnm.RequestAddress, ipam.request_address, "docker-address"),
+    "/IpamDriver.ReleaseAddress": Method(cnm.ReleaseAddress, ipam.release_address),
+}
+
+POOL_ASKED_MAX = 3
+PATH_MAX_CHARS = 80
+AUDITED = ("NetworkID", "EndpointID", "PoolID", "Address")  # the request fields that go into the audit log
+
+
+class PoolsAsked:
+    """Detects Docker requesting the same pool in an endless loop.
+
+    Without --subnet, Docker repeats the request until it gets a pool that overlaps none of the host's routes
+    or name servers. If --ipam-opt names a network, meshd always answers with that network's subnet. So if the
+    subnet overlaps a route or name server, the loop never ends.
+    """
+
+    def __init__(self) -> None:
+        self._last: tuple[object, object] | None = None
+        self._times = 0
+
+    def answered(self, ask: object, answer: object) -> None:
+        """Record a call and its answer. Raises Conflict when the same pool is requested too often."""
+        self._times = self._times + 1 if self._last == (ask, answer) else 1
+        self._last = (ask, answer)
+        if not isinstance(ask, cnm.RequestPool) or ask.Pool or self._times < POOL_ASKED_MAX:
+            return
+        self._last = None
+        pool = answer.Pool if isinstance(answer, cnm.PoolGiven) else ""
+        network = (ask.Options or {}).get("network")
+        create = f"use {shell.meshctl('docker', 'create', network)}, or " if network else ""
+        raise Conflict(
+            f"subnet {pool} overlaps a route or name server of this host (possibly the network's own), "
+            "and Docker accepts such a subnet only if it is specified explicitly",
+            f"{create}add --subnet {pool}",
+        )
+
+
+class CnmApi:
+    """Answers dockerd. ``handle`` is the request handler for http.Server."""
+
+    def __init__(self, ctx: DockerContext, access: Access, *, log: Any = None) -> None:
+        self._ctx = ctx
+        self.cluster = ctx.cluster
+        self.access = access
+        self._pools = PoolsAsked()
+        self.log = log if log is not None else structlog.get_logger("meshd.cnm")
+
+    async def handle(self, request: Request) -> Response:
+        """Answer one call. Errors are returned as responses."""
+        started = trio.current_time()
+        method = METHODS.get(request.path)
+        if method is None:
+            return refusal(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
+
+        def record(result: str, error: str = "") -> None:
+            verb = method.verb or request.path[1:]
+            audit(self.log, request.peer, verb, _audit_object(request.body), started, result, error)
+
+        try:
+            if not self.access.may_change(request.peer):
+                what = f"uid {request.peer.uid} may not use this socket"
+                raise Forbidden(what, "only dockerd, running as root, may use it")
+            ask = cnm.Empty() if method.form is cnm.Empty else decode(request.body, method.form)
+            answer = await reclaim_and_retry(self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
+            self._pools.answered(ask, answer)
+        except MeshdError as error:
+            record(error.code, error.what)
+            return refuse(error)
+        if method.verb and answer is not cnm.UNCHANGED:
+            record("ok")
+        return response({} if answer is None else answer)
+
+
+def _audit_object(body: bytes) -> str:
+    try:
+        said = decode(body, dict[str, Any])
+    except MeshdError:
+        return ""
+    return " ".join(word[:64] for word in map(said.get, AUDITED) if isinstance(word, str) and word)

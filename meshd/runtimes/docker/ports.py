@@ -1,0 +1,98 @@
+"""Docker's calls that publish a container's ports, and that withdraw them.
+
+Docker makes these calls only for the network that provides the container's default gateway. From version 28
+on, one network can provide it for IPv4 and another for IPv6. Docker then asks both networks for all ports,
+and each publishes them in its own IP family.
+"""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.core.plan.publish import Publication, check_count, parse_known
+from meshd.errors import BadRequest
+from meshd.features.endpoints import amend, publish
+from meshd.model import EndpointId
+from meshd.runtimes.docker import binding as docker
+from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.context import DockerContext
+from meshd.runtimes.docker.driver import live_endpoint
+from meshd.system.agent.tables import Tables
+from meshd.system.http.body import convert
+
+PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
+
+
+async def program(ctx: DockerContext, ask: cnm.External) -> cnm.Empty:
+    """Publish a container's ports."""
+    cluster = ctx.cluster
+    options = ask.Options or {}
+    bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
+    check_count(len(bindings))
+    if not bindings:
+        return cnm.UNCHANGED
+    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    if cluster.endpoints[id_].published:
+        return cnm.UNCHANGED
+    if (other := _other_gateway(cluster, id_)) is not None:
+        mine, its = (4, 6) if options.get(cnm.IPV4_GATEWAY_ONLY) else (6, 4)
+        ports = _published(cluster, other)
+        await amend.redistribute_ports(cluster, {other: _in_family(ports, its), id_: _in_family(ports, mine)})
+        return cnm.Empty()
+    fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
+    others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
+    await amend.publish_ports(
+        cluster,
+        ctx.endpoint_ctx.address_ctx.served,
+        id_,
+        await publish.choose(cluster, ctx.endpoint_ctx.address_ctx.served, others, fixed),
+    )
+    return cnm.Empty()
+
+
+async def revoke(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
+    """Unpublish an endpoint's ports.
+
+    If another endpoint of the container publishes the ports in the other IP family, it takes over both
+    families.
+    """
+    cluster = ctx.cluster
+    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
+    if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
+        return cnm.UNCHANGED
+    if (other := _other_gateway(cluster, id_)) is not None:
+        ports = [*_published(cluster, other), *_published(cluster, id_)]
+        await amend.redistribute_ports(cluster, {id_: [], other: ports})
+    await amend.publish_ports(cluster, ctx.endpoint_ctx.address_ctx.served, id_, ())
+    return cnm.Empty()
+
+
+def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
+    """Return another endpoint of the container that has published ports and is on a different network."""
+    network = tables.endpoints[id_].network
+    for sibling in tables.attachments.in_same_namespace(tables.attachments[id_]):
+        endpoint = tables.endpoints.get(sibling)
+        if endpoint is not None and endpoint.network != network and endpoint.published:
+            return sibling
+    return None
+
+
+def _published(tables: Tables, id_: EndpointId) -> list[Publication]:
+    return [*parse_known(tables.endpoints[id_].published)]
+
+
+def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:
+    return [msgspec.structs.replace(one, family=family) for one in ports if family in one.families()]
+
+
+def _port(said: cnm.Binding) -> publish.Choice:
+    """Parse one -p (--publish) option. Raises BadRequest."""
+    protocol = publish.PROTOCOL_NAMES.get(said.Proto)
+    if protocol is None:
+        raise BadRequest(f"-p: protocol {said.Proto} is not one of tcp, udp, sctp")
+    first, last = PORTS
+    if said.HostPort:
+        first, last = said.HostPort, max(said.HostPort, said.HostPortEnd)
+    where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
+    one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
+    return publish.Choice(one, last, anywhere=not said.HostPort)

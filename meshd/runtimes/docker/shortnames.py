@@ -1,0 +1,67 @@
+"""Decides whether meshd answers a name that Docker's resolver knows too.
+
+Compose gives every replica its service's name as an alias. If Docker answered that name, a caller beside a
+replica would bypass the service's port mapping, health checks and other replicas. And a caller beside another
+project's container would reach that container instead of its own project's.
+"""
+
+from collections.abc import Sequence, Set
+from typing import NamedTuple
+
+from meshd.core.state.compose import origin
+from meshd.features.dns.server import Resolver
+from meshd.features.dns.zone import Client
+from meshd.features.services.table import ServiceId, ServiceTable, service_id
+from meshd.model import EndpointId
+from meshd.runtimes.docker import binding
+from meshd.system.agent.tables import Tables
+
+
+class Holder(NamedTuple):
+    """A local container to which Docker resolves the name."""
+
+    endpoints: Set[EndpointId]  # on meshd's networks
+    network: str  # Docker's id for the network that it shares with the caller
+
+
+def meshd_answers(
+    tables: Tables,
+    resolver: Resolver,
+    service_table: ServiceTable,
+    caller: Set[EndpointId],
+    client: Client,
+    name: str,
+    holders: Sequence[Holder],
+) -> bool:
+    """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
+    if any(each.endpoints == caller for each in holders):
+        return False  # a program may look up its own name to bind to the address
+    services = _services(tables, service_table, client, name)
+    others = [
+        each for each in holders if not any(services & service_table.selecting(id_) for id_ in each.endpoints)
+    ]
+    owners = [tables.attachments[id_].owner for id_ in caller if id_ in tables.attachments]
+    if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
+        return False  # the name belongs to a container on one of Docker's own networks
+    meant = resolver.directory.meaning(client, name)
+    has_stranger = any(_projects(tables, each.endpoints) - {client.project} for each in holders)
+    if any(client.project in _projects(tables, each.endpoints) for each in others):
+        return has_stranger  # Docker knows a container of the caller's project that is no backend
+    in_project = client.project and any(
+        origin(each.labels).project == client.project for each in meant.containers
+    )
+    return bool(services or (has_stranger and in_project))
+
+
+def _services(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
+    """Return the services that a client knows as NAME or NAME.NETWORK."""
+    return {
+        service_id(network, short)
+        for network in client.networks
+        for short in (name, name.removesuffix(f".{tables.networks[network].name.lower()}"))
+        if short.isascii() and table.named(network, short)
+    }
+
+
+def _projects(tables: Tables, ids: Set[EndpointId]) -> set[str]:
+    return {origin(tables.endpoints[id_].labels).project for id_ in ids if id_ in tables.endpoints} - {""}

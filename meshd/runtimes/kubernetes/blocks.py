@@ -1,0 +1,126 @@
+"""Lists of ipBlocks, and the addresses that they match. No I/O.
+
+An address is a number here: its bytes after a leading 1. So both families fit into one sorted list, and no
+range of one touches a range of the other.
+"""
+
+import bisect
+import contextlib
+import ipaddress
+import itertools
+import weakref
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from meshd.runtimes.kubernetes.protocol import Block
+
+Span = tuple[int, int]
+"""The first address of a range, and the first one after it."""
+
+
+def number(ip: bytes) -> int:
+    """Return the number of a packed address."""
+    return int.from_bytes(b"\1" + ip)
+
+
+def packed(address: int) -> bytes:
+    """Return the packed form of an address's number."""
+    return address.to_bytes(address.bit_length() // 8 + 1)[1:]
+
+
+def span(cidr: str) -> Span:
+    """Return the addresses of a CIDR. Raises ValueError."""
+    network = ipaddress.ip_network(cidr, strict=False)
+    first = number(network.network_address.packed)
+    return first, first + (1 << network.max_prefixlen - network.prefixlen)
+
+
+FAMILIES = {4: span("0.0.0.0/0"), 6: span("::/0")}
+
+
+class BlockList:
+    """The addresses of a rule's ipBlocks. A malformed block has none. Create it with ``block_list``."""
+
+    def __init__(self, blocks: Iterable[Block]) -> None:
+        plain: list[Span] = []
+        self._holed: list[tuple[Span, list[int]]] = []  # the blocks with exceptions, and the edges of those
+        for block in blocks:
+            with contextlib.suppress(ValueError):
+                if block.exceptions:
+                    self._holed.append((span(block.cidr), _edges(map(span, block.exceptions))))
+                else:
+                    plain.append(span(block.cidr))
+        self._plain = _edges(plain)
+        self.edges = _edges([*plain, *(piece for each in self._holed for piece in _without(*each))])
+        """The sorted addresses at which a matching range begins or has ended."""
+
+    def __contains__(self, ip: bytes) -> bool:
+        return _within(self.edges, number(ip))
+
+    def ranges(self) -> Iterator[Span]:
+        """Yield the matching ranges that are less than a whole address family, in order."""
+        return (each for each in _spans(self.edges) if each not in FAMILIES.values())
+
+    def covers(self, version: int) -> bool:
+        """Return whether all addresses of an IP version match."""
+        return [*FAMILIES[version]] in (self.edges[:2], self.edges[-2:])
+
+    def admits_node(self, ip: bytes, own: Iterable[bytes]) -> bool:
+        """Return whether a node matches. It has ``ip`` on the pod network, and ``own`` on its NICs.
+
+        A block matches by any of these addresses, unless it excepts one in ``own``.
+        """
+        nics = [*map(number, own)]
+        return any(
+            _within(self._plain, address)
+            or any(
+                first <= address < end and not any(_within(holes, each) for each in (address, *nics))
+                for (first, end), holes in self._holed
+            )
+            for address in (number(ip), *nics)
+            if _within(self.edges, address)
+        )
+
+
+_IN_USE = weakref.WeakValueDictionary[tuple[Block, ...], BlockList]()
+
+
+def block_list(blocks: tuple[Block, ...]) -> BlockList:
+    """Return one object for all equal lists, because clusters often copy a list into every namespace."""
+    return _IN_USE.get(blocks) or _IN_USE.setdefault(blocks, BlockList(blocks))
+
+
+def disjoint(lists: Iterable[BlockList]) -> Iterator[tuple[Span, frozenset[BlockList]]]:
+    """Yield ranges that do not overlap, each with the lists that match it. Whole families are left out."""
+    toggled: dict[int, list[BlockList]] = defaultdict(list)
+    for blocks in {*lists}:
+        for edge in itertools.chain.from_iterable(blocks.ranges()):
+            toggled[edge].append(blocks)
+    matching = frozenset[BlockList]()
+    for first, end in itertools.pairwise(sorted(toggled)):
+        if matching := matching.symmetric_difference(toggled[first]):
+            yield (first, end), matching
+
+
+def _edges(spans: Iterable[Span]) -> list[int]:
+    edges: list[int] = []
+    for first, end in sorted(spans):
+        if edges and first <= edges[-1]:
+            edges[-1] = max(edges[-1], end)
+        else:
+            edges += first, end
+    return edges
+
+
+def _spans(edges: Sequence[int]) -> Iterator[Span]:
+    return zip(edges[::2], edges[1::2], strict=True)
+
+
+def _within(edges: Sequence[int], address: int) -> bool:
+    return bisect.bisect_right(edges, address) % 2 == 1
+
+
+def _without(whole: Span, holes: Sequence[int]) -> Iterator[Span]:
+    first, end = whole
+    edges = [first, *(min(max(each, first), end) for each in holes), end]
+    return (each for each in _spans(edges) if each[0] < each[1])

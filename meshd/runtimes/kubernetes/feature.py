@@ -1,0 +1,52 @@
+"""Connects Kubernetes NetworkPolicy to the daemon."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from meshd.features.base import Feature
+from meshd.model import Kind
+from meshd.runtimes.kubernetes import health
+from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.runtimes.kubernetes.verdicts import QUERY, Verdicts
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.runtimes.kubernetes.routes import ROUTES
+
+    return ROUTES
+
+
+class KubernetesFeature(Feature):
+    """Enforces NetworkPolicy objects for this node's pods."""
+
+    routes = (Deferred(("/v1/kubernetes",), _routes),)
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.enforcer = PodEnforcer(cluster)
+        self.verdicts = Verdicts(cluster, self.enforcer)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the endpoints of pod networks, and report the state of the rules."""
+        cluster, enforcer = self.cluster, self.enforcer
+        yield Hooks(
+            rulesets=[enforcer.tables],
+            on_record={
+                Kind.ENDPOINT: lambda change: enforcer.endpoint_changed(change.key.id),
+                Kind.ATTACHMENT: lambda change: enforcer.endpoint_changed(change.key.id),
+                Kind.HOST: lambda change: enforcer.host_changed(change.key.id),
+                Kind.MEMBER: lambda change: enforcer.host_changed(change.key.id),
+                Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
+            },
+            jobs=[
+                Job(enforcer.resume_if_set_up, polls=cluster.attachments.host_access),
+                Job(partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing),
+            ],
+            queries=[QUERY.answered_by(self.verdicts.answer)],
+            checks=[partial(health.findings, cluster, cluster.alarms, enforcer)],
+        )

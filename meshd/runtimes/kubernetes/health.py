@@ -1,0 +1,150 @@
+"""Reports the state of NetworkPolicy enforcement: to the API, as alarms, and to `meshctl doctor`."""
+
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.core.plan.recovered import is_recovered
+from meshd.core.state import labels as limits
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.model import text_first
+from meshd.runtimes.kubernetes import labels
+from meshd.runtimes.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, PodEnforcer
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import OK, WARN, Finding
+from meshd.system.agent.tables import Tables
+
+CHECK = "Kubernetes NetworkPolicy"
+STALE = AlarmKind("networkpolicy-stale", check=CHECK)
+FAULTY = AlarmKind("networkpolicy-faulty", check=CHECK)
+
+GRACE_S = 5.0  # a watcher that restarts within this time raises no alarm
+NAMED_MAX = 5
+
+
+class NetworkPolicyShape(msgspec.Struct, frozen=True):
+    """The enforcement of Kubernetes NetworkPolicy objects on this node.
+
+    ``connected`` says whether the watcher answers. ``age_s`` is the time since the rules were last known to
+    be current: 0 while they are, and null if there are none yet. ``problem`` says why they are not current.
+    ``pods`` counts the node's pods, and ``policies`` lists those that select one, as NAMESPACE/NAME.
+    """
+
+    enforcing: bool
+    connected: bool = False
+    age_s: float | None = None
+    problem: str = ""
+    pods: int = 0
+    isolated: int = 0
+    policies: list[str] = []
+
+
+def state(enforcer: PodEnforcer) -> NetworkPolicyShape:
+    """Summarise the enforcement on this node."""
+    if not enforcer.enforcing or (pods := enforcer.pods) is None:
+        return NetworkPolicyShape(enforcing=False)
+    age_s = enforcer.age_s()
+    return NetworkPolicyShape(
+        enforcing=True,
+        connected=not enforcer.link.problem,
+        age_s=None if age_s is None else round(age_s, 1),
+        problem=enforcer.problem,
+        pods=len(pods.local()),
+        isolated=len({each.pod for each in enforcer.tables.isolated.values() if each.ips}),
+        policies=sorted(pods.rules.policies if pods.rules else ()),
+    )
+
+
+def findings(tables: Tables, alarms: Alarms, enforcer: PodEnforcer) -> Iterator[Finding]:
+    """Say whether policies are enforced, if there is a pod network. Alarms report all faults."""
+    now = state(enforcer)
+    if now.enforcing:
+        if not any(alarm.kind.check == CHECK for alarm in alarms.active()):
+            detail = f"enforced: {now.isolated} of this node's {now.pods} pods are isolated"
+            yield Finding(CHECK, WARN if now.problem else OK, now.problem or detail)
+    elif any(is_kubernetes(each) and not each.removing for each in tables.networks.values()):
+        detail = (
+            "NetworkPolicy objects are not enforced for this node's pods; "
+            "to change that, see meshctl kubernetes setup --help"
+        )
+        yield Finding(CHECK, WARN, detail)
+
+
+def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
+    """Raise or clear the alarms about outdated rules, and about rules that do not work as written."""
+    stale, faults, age_s = None, dict[str, tuple[str, str, str]](), enforcer.age_s()
+    if (
+        enforcer.enforcing
+        and enforcer.problem
+        and min(age_s or 1e9, cluster.clock.now() - enforcer.since) > GRACE_S
+    ):
+        effect = "there are no NetworkPolicy rules yet, so running pods are not updated"
+        if enforcer.confirmed_at is not None:
+            since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(enforcer.confirmed_at))
+            effect = f"the NetworkPolicy rules of {since} stay in force"
+        summary = f"{enforcer.problem}: {effect}, and new pods cannot start"
+        if enforcer.link.problem:
+            restart = shell.command("systemctl", "restart", "meshd-kubernetes.socket", "meshd-kubernetes")
+            stale = STALE(summary, "restart the watcher", remedy=restart)
+        else:
+            stale = STALE(summary, "restore this node's access to the API server")
+    cluster.alarms.update(STALE, stale)
+    faults |= _faults(cluster, enforcer)
+    for subject in ("kernel", "module", "policies", "unknown", "nameless", "labels"):
+        if subject in faults:
+            summary, hint, remedy = faults[subject]
+            cluster.alarms.report(FAULTY(summary, hint, remedy=remedy, subject=subject))
+        else:
+            cluster.alarms.clear(FAULTY, subject)
+
+
+def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tuple[str, str, str]]]:
+    if (pods := enforcer.pods) is None or pods.rules is None:
+        return
+    if (error := enforcer.tables.error) is not None:
+        summary = f"the kernel refuses the NetworkPolicy rules, so pods cannot start: {error.what}"
+        yield "kernel", (summary, "to see the difference", shell.meshctl("diff"))
+    if enforcer.tables.isolated and not cluster.bridge_netfilter:
+        yield "module", (f"{NO_BRIDGE_NETFILTER}, so isolated pods are cut off", "", LOAD_MODULE)
+    if odd := [f"{key} {each.problem}" for key, each in sorted(pods.rules.policies.items()) if each.problem]:
+        hint = "correct or simplify the policy; if it uses a newer Kubernetes feature, upgrade meshd"
+        yield "policies", (f"NetworkPolicy {text_first(odd, NAMED_MAX)}", hint, "")
+    running = {each.pod: pods.entry(each) for each in pods.interfaces.values() if each.ips}
+    if unknown := sorted(key for key, entry in running.items() if entry is None):
+        summary = (
+            f"the API server does not know these pods, so they are cut off: {text_first(unknown, NAMED_MAX)}"
+        )
+        yield "unknown", (summary, "stop their containers, if kubelet does not", "")
+    nameless = sorted(
+        endpoint.name
+        for id_ in pods.others()
+        if (endpoint := cluster.endpoints.get(id_)) and (attachment := cluster.attachments.get(id_))
+        if attachment.owner.startswith("cni/") or is_recovered(attachment)
+    )
+    if nameless:
+        summary = (
+            "no NetworkPolicy applies to these endpoints, because meshd does not know which pods they are: "
+            f"{text_first(nameless, NAMED_MAX)}"
+        )
+        yield "nameless", (summary, "delete the pods with their addresses, so that they are recreated", "")
+    incomplete = [
+        f"{key} ({text_first(omitted, NAMED_MAX)})"
+        for key, entry in sorted(running.items())
+        for id_ in pods.local_endpoints(key)[:1]
+        if entry and id_ in cluster.endpoints and id_ in cluster.attachments
+        if (omitted := labels.recombine(cluster.endpoints[id_], cluster.attachments[id_], entry).omitted)
+    ]
+    if incomplete:
+        summary = (
+            "NetworkPolicy is enforced, but meshd's own selectors and services miss some labels of "
+            f"{text_first(incomplete, NAMED_MAX)}"
+        )
+        hint = (
+            f"remove labels from the pods: an endpoint holds {limits.LABELS_MAX}, "
+            f"with {limits.TOTAL_MAX_CHARS} characters in total"
+        )
+        yield "labels", (summary, hint, "")

@@ -1,0 +1,264 @@
+"""Says why NetworkPolicy allows or denies a flow, for `trace`, `policy test` and `policy denied`.
+
+Only a pod's own node has its rules. So each end of a flow is judged by a query to that node.
+"""
+
+import ipaddress
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+import trio
+
+from meshd.core.plan.elements import Element, Usage, key_fields
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.pods import is_pod
+from meshd.core.state.rulings import Flow, Ruling
+from meshd.errors import Unavailable
+from meshd.features.hosts import queries
+from meshd.features.policy import history, selectors
+from meshd.features.policy.chains import DENIED_S
+from meshd.features.policy.deniedsets import Denied
+from meshd.features.policy.others import Flows, Opinion
+from meshd.features.policy.peers import Role
+from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
+from meshd.runtimes.kubernetes import blocks
+from meshd.runtimes.kubernetes.chains import SETS, WAYS
+from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.runtimes.kubernetes.pods import Pods
+from meshd.runtimes.kubernetes.ports import EVERYTHING, Ports, merged
+from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Remote
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+
+CAPABILITY = "pod-policy"
+NAMED_MAX = 5
+
+
+class Side(msgspec.Struct, frozen=True):
+    """One direction of some flows, as the node of the pods at that end sees them."""
+
+    direction: Direction
+    pods: list[str]  # the addresses of the node's pods
+    remotes: list[str]  # the addresses or CIDRs at the other end
+    ports: selectors.Ports
+    masqueraded: bool = False  # a node's address stands for the clients of its NodePorts, not for the node
+
+
+class SideVerdict(msgspec.Struct, frozen=True):
+    """A node's verdict on one flow of an isolated pod."""
+
+    direction: Direction
+    pod: str  # its address
+    remote: str
+    ports: selectors.Ports
+    allowed: bool
+    # The policies that allow the flow, or else those that isolate the pod. Empty if its rules are unknown.
+    policies: tuple[str, ...]
+    problem: str = ""  # about one of those policies that could not be translated
+
+
+# The answer has the first flow that is denied, or else one that is allowed for each side with isolated pods.
+QUERY = Query("networkpolicy-verdict", list[Side], list[SideVerdict])
+
+
+class Verdicts:
+    """Judges flows by the rules that are in force. Implements policy.others.OtherPolicy."""
+
+    def __init__(self, cluster: Cluster, enforcer: PodEnforcer) -> None:
+        self._cluster = cluster
+        self._enforcer = enforcer
+
+    @property
+    def tables(self) -> Ruleset:
+        """The nftables tables in which the kernel records denied flows."""
+        return self._enforcer.tables
+
+    def covers(self, network: NetworkId) -> bool:
+        """Return whether a network is a pod network."""
+        return network in self._cluster.networks and is_kubernetes(self._cluster.networks[network])
+
+    def is_active(self) -> bool:
+        """Return whether this node enforces NetworkPolicy."""
+        return self._enforcer.pods is not None
+
+    async def judge(self, flow: Flow) -> Ruling | None:
+        """Judge the flow that `meshctl trace` probes.
+
+        A flow to an address that no endpoint has gets no denial. It may lead to a published port or one of
+        meshd's services, and the rules then apply to the container behind it.
+        """
+        end = flow.target or flow.source
+        if end is None:
+            return None
+        protocol = selectors.UDP if flow.udp else selectors.TCP
+        ports = (
+            selectors.Ports(protocol, flow.port, flow.port) if flow.port else selectors.Ports(selectors.ICMP)
+        )
+        # The trace itself reports a host that does not answer.
+        found, _ = await self._ask(end.network, [Flows([flow.source_ip], [flow.target_ip], ports)])
+        if not (denied := [each for each in found if not each.allowed]):
+            return Ruling(True, self._opinion(end.network, found).reason) if found else None
+        if flow.target is None:
+            return None
+        opinion = self._opinion(end.network, denied)
+        return Ruling(False, opinion.reason, opinion.remedy)
+
+    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> Opinion | None:
+        """Judge flows, or return None if no pod among their ends is isolated. Raises Unavailable."""
+        found, silent = await self._ask(network, flows)
+        denied = [each for each in found if not each.allowed]
+        if silent and not denied:
+            hosts = self._cluster.host_names(silent)
+            raise Unavailable(
+                f"the NetworkPolicy verdict is not known, because {hosts} did not answer or has no rules yet",
+                "see meshctl members and that host's status, and try again",
+            )
+        return self._opinion(network, denied or found) if found else None
+
+    async def answer(self, sides: list[Side]) -> list[SideVerdict]:
+        """Judge flows at this node's pods. Raises Unavailable."""
+        if self._enforcer.pods and self._enforcer.pods.rules is None:
+            raise Unavailable("there are no NetworkPolicy rules yet")
+        found: dict[int, SideVerdict] = {}
+        for number, side in enumerate(sides):
+            for each in _verdicts(pods, side) if (pods := self._enforcer.pods) else ():
+                if not each.allowed:
+                    return [each]
+                found.setdefault(number, each)
+                await trio.lowlevel.checkpoint()
+        return [*found.values()]
+
+    async def denied(self) -> Mapping[Element, Denied | None]:
+        """Read the denied flows from the kernel. Raises KernelError."""
+        found: dict[Element, Denied | None] = {}
+        for direction in DIRECTIONS if self._enforcer.tables.isolated else ():
+            for version in (4, 6):
+                learned = await self._cluster.reconciler.learned(
+                    self.tables, f"denied_{WAYS[direction]}{version}"
+                )
+                found |= {
+                    each: self._parse(direction, each, use) for each, use in learned.items() if use.packets
+                }
+        return found
+
+    def denying(self, flow: history.Flow) -> tuple[str, ...] | None:
+        """Return the policies that deny a flow now, or None if it is allowed."""
+        own, other = (flow.source, flow.destination)[:: 1 if flow.direction == "egress" else -1]
+        if self._enforcer.pods is None or not (own.ip and other.ip):
+            return None
+        ports = selectors.Ports(flow.protocol, flow.port, flow.port)
+        masqueraded = flow.direction == "ingress" and not any(other.ip)
+        others = self._enforcer.pods.other_nodes() if masqueraded else [other.ip]
+        side = Side(flow.direction, [text_ip(own.ip)], [*map(text_ip, others)], ports, masqueraded)
+        return next(
+            (each.policies for each in _verdicts(self._enforcer.pods, side) if not each.allowed), None
+        )
+
+    def has_ended(self, flow: history.Flow) -> bool:
+        """Return whether a pod at one end of a flow is gone."""
+        pods = self._enforcer.pods
+        ends = (each for each in (flow.source, flow.destination) if each.role is Role.ENDPOINT)
+        return pods is not None and any(pods.name_at(each.ip or b"") != each.name for each in ends)
+
+    def _parse(self, direction: Direction, element: Element, usage: Usage) -> Denied | None:
+        own, other, (protocol,), port = key_fields(element, SETS)
+        if self._enforcer.pods is None or not (device := self._enforcer.pods.port_at(own)):
+            return None
+        return Denied(
+            device, direction, other, selectors.protocol_name(protocol), int.from_bytes(port), False,
+            usage.packets, max(DENIED_S - usage.expires_s, 0), by_other=True,
+        )  # fmt: skip
+
+    async def _ask(self, network: NetworkId, flows: Sequence[Flows]) -> tuple[list[SideVerdict], set[HostId]]:
+        """Return the nodes' verdicts, and the nodes that did not answer."""
+        cluster, sides = self._cluster, dict[HostId, list[Side]]()
+        owners = self._owners(network) if self.covers(network) else {}
+        for sources, destinations, ports, directions, masqueraded in flows:
+            for direction, own, others in (
+                ("egress", sources, destinations),
+                ("ingress", destinations, sources),
+            ):
+                by_host: dict[HostId, list[str]] = {}
+                for ip in own if direction in directions else ():
+                    if (endpoint := owners.get(ip)) and is_pod(endpoint):
+                        by_host.setdefault(endpoint.host, []).append(ip)
+                for host, ips in by_host.items():
+                    if host in cluster.members and CAPABILITY in cluster.members[host].facts.features:
+                        side = Side(direction, ips, [*others], ports, masqueraded)  # type: ignore[arg-type]
+                        sides.setdefault(host, []).append(side)
+        alive = sides.keys() & set(cluster.alive())
+        answers, _ = await queries.gather(alive, lambda host: queries.ask(cluster, host, QUERY, sides[host]))
+        found = [each for host in sorted(answers) for each in answers[host]]
+        return sorted(found, key=lambda each: each.direction), sides.keys() - answers.keys()
+
+    def _owners(self, network: NetworkId) -> dict[str, Endpoint]:
+        endpoints = (self._cluster.endpoints[id_] for id_ in self._cluster.endpoints.on(network))
+        return {text_ip(ip): each for each in endpoints for ip in each.ips}
+
+    def _opinion(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> Opinion:
+        """Describe the first of some denials, or else the policies that allow the flows."""
+        first, owners = verdicts[0], self._owners(network)
+        if first.allowed:
+            allowing = sorted({policy for each in verdicts for policy in each.policies})
+            return Opinion(True, f"{_named(allowing)} allow{'s' * (len(allowing) == 1)} it", (*allowing,))
+        pod, remote = (owners[ip].name if ip in owners else ip for ip in (first.pod, first.remote))
+        flow = f"{pod} to {remote}" if first.direction == "egress" else f"{remote} to {pod}"
+        why = f"{pod} is cut off, because the API server does not know it"
+        if first.policies:
+            why = (
+                f"{pod} is isolated for {first.direction} by {_named(first.policies)}, and no rule allows it"
+            )
+        remedy = f"add an {first.direction} rule for this flow to a NetworkPolicy that selects the pod"
+        why += f"; {first.problem}" if first.problem else ""
+        return Opinion(False, f"{flow}, {first.ports}: {why}", first.policies, remedy)
+
+
+def _named(policies: Sequence[str]) -> str:
+    return f"NetworkPolicy {text_first([*policies], NAMED_MAX)}"
+
+
+def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
+    """Yield the verdicts on the flows that policies restrict, one for all that they treat alike."""
+    for own in side.pods:
+        ip = ipaddress.ip_address(own).packed
+        if (interface := pods.interfaces.get(pods.port_at(ip))) is None or pods.rules is None:
+            continue
+        pod, judged = pods.entry(interface), set[object]()
+        isolating = pods.rules.isolating(pod, side.direction) if pod else []
+        if pod and not isolating:
+            continue
+        permits = (each for key in isolating for each in pods.rules.permits(key))
+        lists = {each.blocks for each in permits if each.direction == side.direction and each.blocks.edges}
+        problem = next((f"{key} {why}" for key in isolating if (why := pods.rules.policies[key].problem)), "")
+        asked = _asked(side.ports, len(ip))
+        for other in (each for cidr in side.remotes for each in _samples(cidr, lists, len(ip))):
+            remote = Remote(other) if side.masqueraded else pods.remote(other)
+            within = frozenset(each for each in lists if other in each)
+            kind = within, remote.node, remote.pod and (remote.pod.groups, remote.pod.ports)
+            if other == ip or (side.direction == "ingress" and pods.is_node(other)) or kind in judged:
+                continue
+            judged.add(kind)
+            permitted = pods.rules.permitted(pod, side.direction, remote) if pod else {}
+            allowed = any(
+                each.covers(asked) for each in merged(p for ports in permitted.values() for p in ports)
+            )
+            named = [
+                key for key, ports in permitted.items() if not allowed or any(map(asked.overlaps, ports))
+            ]
+            yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,), problem)
+
+
+def _asked(ports: selectors.Ports, size: int) -> Ports:
+    if not ports.protocol:
+        return EVERYTHING
+    return Ports(ports.protocol_number(4 if size == 4 else 6), ports.first, ports.last)
+
+
+def _samples(cidr: str, lists: set[blocks.BlockList], size: int) -> list[bytes]:
+    """Return a CIDR's first address, and those within it at which an ipBlock begins or has ended."""
+    first, end = blocks.span(cidr)
+    if len(blocks.packed(first)) != size:
+        return []
+    edges = {edge for each in lists if "/" in cidr for edge in each.edges if first < edge < end}
+    return [*map(blocks.packed, (first, *sorted(edges)))]

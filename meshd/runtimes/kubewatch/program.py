@@ -1,0 +1,48 @@
+"""The watcher's entry point."""
+
+import socket
+from pathlib import Path
+from typing import NoReturn
+
+import trio
+
+from meshd.config import LogSettings
+from meshd.errors import ConfigError
+from meshd.runtimes.kubewatch.api import Api, https
+from meshd.runtimes.kubewatch.session import Session
+from meshd.system.process import log
+
+HINT = "run meshctl kubernetes setup again"
+
+
+def main(folder: Path) -> NoReturn:
+    """Serve the daemon on the listening socket that is stdin. Raises ConfigError.
+
+    ``folder`` holds the files that `meshctl kubernetes setup` writes.
+    """
+    log.configure(LogSettings())
+    try:
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(socket.socket(fileno=0)))
+    except (OSError, ValueError):
+        raise ConfigError(
+            "stdin is not a listening socket", "systemctl start meshd-kubernetes.socket"
+        ) from None
+    trio.run(_serve, listener, _api(folder))
+
+
+def _api(folder: Path) -> Api:
+    path = folder / "server"
+    try:
+        server = path.read_text("latin-1").strip()
+        if not server.startswith("https://"):  # the token must never travel in clear text
+            raise ConfigError(f"{path} does not contain an https:// URL", HINT)
+        path = folder / "ca.crt"
+        return Api(server, folder / "token", https(path))
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}", HINT) from None
+
+
+async def _serve(listener: trio.SocketListener, api: Api) -> NoReturn:
+    while True:
+        async with await listener.accept() as stream:
+            await Session(api, stream).run()

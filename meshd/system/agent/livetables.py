@@ -1,0 +1,170 @@
+"""Keeps the lookup tables (tables.py) in step with the store."""
+
+from abc import abstractmethod
+
+import msgspec
+import structlog
+
+from meshd.core.state.networks.added_subnets import with_added_subnets
+from meshd.core.state.networks.request import why_unusable
+from meshd.core.state.store import Change, Store
+from meshd.model import (
+    NO_PARENT,
+    Attachment,
+    Bridge,
+    Endpoint,
+    EndpointId,
+    Grant,
+    HostFacts,
+    HostId,
+    Item,
+    Kind,
+    Network,
+    NetworkId,
+    text_id,
+)
+from meshd.system.agent.reports import SubnetsChanged
+from meshd.system.agent.tables import Tables
+
+log = structlog.get_logger()
+
+
+class LiveTables(Tables):
+    """Tables together with the code that updates them. Only Cluster calls that code."""
+
+    def __init__(self, me: HostId, boot_id: str, mark: str, store: Store, own_vtep: bytes) -> None:
+        super().__init__(me, boot_id, mark, store)
+        self._own_vtep = own_vtep
+
+    @abstractmethod
+    def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
+        """Update the kernel for one endpoint or service, for one network, or (with None) for all networks."""
+
+    @abstractmethod
+    def _report(self, event: object) -> None:
+        """Pass an event to the features."""
+
+    def own_vtep(self, packed: bytes) -> None:
+        """Set the local address from which this host sends VXLAN packets.
+
+        Behind NAT, this address differs from the one in this host's record, to which peers send their
+        packets.
+        """
+        if packed == self._own_vtep:
+            return
+        self._own_vtep = packed
+        if (facts := self.hosts.get(self.me)) is not None:
+            self.hosts[self.me] = msgspec.structs.replace(facts, vtep=packed)
+            self.reprogram(None)
+
+    def derive(self, change: Change, now: float) -> None:
+        """Update the lookup tables after one record in the store has changed."""
+        kind, item_id = change.key
+        item, body = change.item, change.body
+        if item is not None:
+            self.usage.observe(item, now)
+        elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
+            self.usage.forget(item_id, now)
+        match kind:
+            # Endpoints are matched first for speed, because there may be 100,000 of them.
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
+                self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
+            case Kind.GRANT if item is not None:
+                self.grants.add(item)
+                if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
+                    self._update_subnets(item.body.network)
+            case Kind.GRANT if change.before is not None and isinstance(change.before.body, Grant):
+                self.grants.remove(item_id)
+                self._update_subnets(change.before.body.network)
+            case Kind.CONFIRMED if item is not None:
+                self.grants.confirm(item_id)
+            case Kind.MEMBER:
+                self._hosts_by_name = None
+            case Kind.FORGOTTEN:
+                _set(self.forgotten, item_id, body)
+                self._hosts_by_name = None
+                self.follow_host(item_id)
+            case Kind.HOST:
+                self.follow_host(item_id, item)
+            case Kind.NETWORK | Kind.LOCAL_NETWORK:
+                recorded = body if isinstance(body, Network) else None
+                known = None if recorded is None else self._known(item_id, recorded)
+                _set(self.claims, item_id, known or recorded)
+                _set(self.networks, item_id, known)
+                self.reprogram(item_id)
+            case Kind.ATTACHMENT:
+                _set(self.attachments, item_id, body if isinstance(body, Attachment) else None)
+            case Kind.LOCAL_BRIDGE:
+                _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
+                self.reprogram(item_id)
+
+    def follow_host(self, host: HostId, item: Item | None = None) -> None:
+        """Update a host in the lookup table ``hosts``, or remove it if it is forgotten or not admitted.
+
+        ``item`` is the host's HOST record, and defaults to the one in the store.
+        """
+        item = item or self.store.get(Kind.HOST, host)
+        out = host != self.me and (host in self.forgotten or host in self.store.excluded_hosts)
+        facts = item.body if not out and item is not None and isinstance(item.body, HostFacts) else None
+        before = self.hosts.get(host)
+        if host == self.me and facts is not None:
+            facts = msgspec.structs.replace(facts, vtep=self._own_vtep)
+        _set(self.hosts, host, facts)
+        if _programmed(before) != _programmed(facts):
+            self.reprogram(None)
+
+    def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        before = self.endpoints.get(id_)
+        _set(self.endpoints, id_, endpoint)
+        if endpoint is not None and endpoint.host == self.me:
+            self.published.put(id_, endpoint.published)
+        elif before is not None:
+            self.published.put(id_, ())
+        if before is not None:
+            self.reprogram(before.network, id_)
+        if endpoint is not None and (before is None or before.network != endpoint.network):
+            self.reprogram(endpoint.network, id_)
+
+    def _known(self, network_id: NetworkId, network: Network) -> Network | None:
+        """Return the network including the subnets that grants have added.
+
+        Returns None if this version of meshd does not understand the network's record. The record is still
+        stored and forwarded.
+        """
+        known = with_added_subnets(network, self.grants.opened(network_id))
+        why = why_unusable(network_id, known)
+        if why:
+            log.warning(
+                "network ignored: this version cannot read its record",
+                network=network.name,
+                id=text_id(network_id),
+                why=why,
+            )
+        return None if why else known
+
+    def _update_subnets(self, network_id: NetworkId) -> None:
+        """Recompute a network's subnets after a change to a grant that adds subnets to it."""
+        item = self.store.get(Kind.NETWORK, network_id)
+        if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
+            return  # the network's record has not been processed yet; its subnets are computed when it is
+        network = self._known(network_id, item.body)
+        if network is not None and network != self.networks.get(network_id):
+            self.networks[network_id] = self.claims[network_id] = network
+            self.reprogram(network_id)
+            self._report(SubnetsChanged(network_id, network))
+
+
+def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
+    """Return the fields of a host's record that affect the kernel's desired state."""
+    return (
+        None
+        if facts is None
+        else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic)
+    )
+
+
+def _set(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]
+    if value is None:
+        mapping.pop(key, None)
+    else:
+        mapping[key] = value

@@ -1,0 +1,133 @@
+"""Turns netlink events into repairs of single entries, full comparisons, and reports for the features."""
+
+import ipaddress
+from collections.abc import AsyncIterator, Callable
+
+import trio
+
+from meshd.core.plan import names
+from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.host import openings
+from meshd.core.plan.objects import NeighKey
+from meshd.core.plan.view import View
+from meshd.system.agent import reports
+from meshd.system.agent.reconcile.schedule import ComparisonSchedule, FirewallSchedule
+from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+
+# Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
+ENTRY_REPAIRS_MAX = 256
+
+
+class EventListener:
+    """Keeps what the kernel's events have shown since the last full comparison began.
+
+    ``wake`` is called when there are entries to repair.
+    """
+
+    def __init__(
+        self,
+        view: Callable[[], View],
+        comparisons: ComparisonSchedule,
+        firewall_checks: FirewallSchedule,
+        report: Callable[[object], None],
+        wake: Callable[[], None],
+    ) -> None:
+        self._view, self._report, self._wake = view, report, wake
+        self._comparisons, self._firewall_checks = comparisons, firewall_checks
+        # The latest event for each FDB or neighbour entry that another program has changed.
+        self._changed_entries: dict[RowKey, EntryEvent] = {}
+        self._events_lost = False
+        self._fdb_written = False  # whether another program may have written FDB entries
+        self._fdb_was_clean = False  # whether the comparison found no FDB entry of another program
+
+    def comparison_began(self) -> None:
+        """Forget the events that a new full comparison covers."""
+        self._events_lost = self._fdb_written = self._fdb_was_clean = False
+
+    def comparison_ended(self, *, fdb_is_clean: bool) -> None:
+        """Note whether the comparison has read the whole FDB and found no entry of another program."""
+        self._fdb_was_clean = fdb_is_clean
+
+    @property
+    def foreign_fdb_possible(self) -> bool:
+        """Whether meshd's devices may have FDB entries that another program wrote."""
+        return self._fdb_written or not self._fdb_was_clean
+
+    def take_changed_entries(self) -> dict[RowKey, EntryEvent]:
+        """Return the FDB and neighbour entries that other programs have changed since the last call."""
+        entries, self._changed_entries = self._changed_entries, {}
+        return entries
+
+    async def run(self, events: AsyncIterator[KernelEvent | Overrun]) -> None:
+        """Process the kernel's events until cancelled."""
+        async for event in events:
+            if isinstance(event, Overrun):
+                self._handle_overrun(trio.current_time())
+            else:
+                self._handle(event, trio.current_time())
+
+    def _handle_overrun(self, now: float) -> None:
+        self._report(reports.PortsChanged(None))
+        self._firewall_checks.request(now)
+        self._events_lost = self._fdb_written = True
+        self._report(reports.DevicesChanged())
+        self._comparisons.request_after_overrun(now)
+
+    def _handle(self, event: KernelEvent, now: float) -> None:
+        if event.what == "carrier":
+            self._report(reports.PortsChanged({event.name}))
+            return
+        if event.what == "link" and event.name.startswith(names.VETH):
+            self._report(reports.PortsChanged({event.name}))
+        if _affects_other_firewalls(event):
+            self._firewall_checks.request(now)
+        self._fdb_written |= event.what == "fdb" and not event.mine
+        foreign_device = event.what in ("link", "address") and not names.is_ours(event.name)
+        if foreign_device:
+            self._report(reports.DevicesChanged())
+        if self._events_lost:
+            return  # a full comparison is already scheduled
+        if not (_affects_own_objects(event) or (foreign_device and self._affects_lan(event))):
+            return
+        if event.row and event.entry and len(self._changed_entries) < ENTRY_REPAIRS_MAX:
+            self._changed_entries[event.row] = event.entry
+            self._wake()
+        else:
+            self._comparisons.request_after_burst(now)
+
+    def _affects_lan(self, event: KernelEvent) -> bool:
+        """Return whether a kernel event concerns a LAN bridge, or the parent interface of an endpoint.
+
+        The kernel deletes macvlan and ipvlan devices with their parent interface, and meshd recreates them
+        when the parent returns. The removal of a parent's address matters too: when the last IPv4 address is
+        removed, the kernel deletes the parent's IPv4 routes without sending an event.
+        """
+        view = self._view()
+        if event.what == "link" and any(event.name == bridge.name for bridge in view.bridges.values()):
+            return True
+        affects = event.what == "link" or (event.gone and bool(event.name))
+        return affects and any(event.name == each.parent for each in view.attachments.values())
+
+
+def _affects_other_firewalls(event: KernelEvent) -> bool:
+    """Return whether another program has changed its firewall or a device that meshd's rules there name."""
+    others_device = event.what == "link" and openings.needs_exception(event.name)
+    return not event.mine and (others_device or event.what == "other firewall")
+
+
+def _affects_own_objects(event: KernelEvent) -> bool:
+    """Return whether an event may mean that another program changed one of our objects.
+
+    Events are ignored if they concern our own changes, other programs' devices, multicast neighbour entries
+    (the kernel creates thousands), or devices that are being moved into a container. A macvlan or ipvlan in a
+    container produces no events here, so the next full comparison checks it.
+    """
+    if (
+        event.mine
+        or event.what == "other firewall"
+        or event.name.startswith((names.PEER, names.CONTAINER_DEVICE))
+    ):
+        return False
+    if isinstance(event.row, NeighKey) and ipaddress.ip_address(event.row.ip).is_multicast:
+        return False
+    return not event.name or names.is_ours(event.name) or event.what == "route"

@@ -1,0 +1,66 @@
+"""The events that the reconciler and the lookup tables report to the features (Hooks.on_event)."""
+
+from collections.abc import Sequence, Set
+from typing import NamedTuple
+
+from meshd.core.plan.changes.kinds import Named
+from meshd.core.plan.changes.ops import Op
+from meshd.core.plan.objects import Chain
+from meshd.model import Item, Network, NetworkId
+
+
+class SubnetsChanged(NamedTuple):
+    """A network's subnets have changed, because a grant that adds one arrived or was withdrawn."""
+
+    id: NetworkId
+    network: Network
+
+
+class Outranked(NamedTuple):
+    """A record that this host has committed was not stored, because a higher version arrived meanwhile."""
+
+    item: Item
+
+
+class KernelRepaired(NamedTuple):
+    """The reconciler has undone another program's changes."""
+
+    ops: Sequence[Op]
+
+
+class ExtrasRepaired(NamedTuple):
+    """The reconciler has repaired the tunnel, a ruleset, a route set or meshd's rules in another firewall."""
+
+    objects: Sequence[Named]
+
+
+class KernelFight(NamedTuple):
+    """The kernel objects that another program keeps changing are now ``objects``, which may be empty."""
+
+    objects: Set[Named]
+
+
+class DevicesChanged(NamedTuple):
+    """A device or address that is not meshd's has changed."""
+
+
+class PortsChanged(NamedTuple):
+    """The host ends of these veth pairs may have vanished, or lost or gained their carrier."""
+
+    ports: Set[str] | None  # None if any may have
+
+
+class DevicesCutOff(NamedTuple):
+    """The reconciler has deleted these containers' devices, because no endpoint record matched them."""
+
+    devices: Sequence[str]
+
+
+class ForwardAcceptsChanged(NamedTuple):
+    """meshd has added or removed its accept rules in another firewall's forward chain.
+
+    This event is not sent when meshd only restores rules that another program had deleted.
+    """
+
+    chain: Chain
+    added: bool

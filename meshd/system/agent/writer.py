@@ -1,0 +1,95 @@
+"""The only way for a feature to change records: to disk first, then to memory and to the other hosts."""
+
+from collections.abc import Callable, Sequence
+
+import trio
+
+from meshd.core.state.store import Change, Store
+from meshd.core.wire.codec import decode_item, encode_item
+from meshd.model import HostId, Item, Key, Version, carries_authority
+from meshd.system.agent.diskwriter import DiskWriter
+from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.reports import Outranked
+
+
+class RecordWriter:
+    """Writes this host's changes to the records.
+
+    ``dropped`` is called for each host-local record that a commit deletes, and ``report`` for each record
+    that loses against a newer version.
+    """
+
+    def __init__(
+        self,
+        me: HostId,
+        store: Store,
+        disk: DiskWriter,
+        gossip: Gossip,
+        dropped: Callable[[Change], None],
+        report: Callable[[Outranked], None],
+    ) -> None:
+        self._me = me
+        self._store = store
+        self._disk = disk
+        self._gossip = gossip
+        self._dropped = dropped
+        self._report = report
+        # The records that ``commit`` has just written, so that ``journal`` does not write them again.
+        self._durable: set[tuple[Key, Version]] = set()
+        self._sequence = store.own_sequence(me)
+
+    def journal(self, item: Item) -> None:
+        """Queue a record that the store has accepted for the journal, unless ``commit`` has written it."""
+        if (item.key, item.version) in self._durable:
+            self._durable.discard((item.key, item.version))
+        else:
+            self._disk.write_later(item)
+
+    async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
+        """Write records to disk, then put them in the in-memory store and broadcast them.
+
+        ``forget`` names host-local records to delete in the same write. The commit completes even if the
+        caller is cancelled, because the store must match the disk.
+
+        Raises Unavailable if the write fails, in which case nothing has changed.
+        """
+        node = self._gossip.node
+        items = [node.authority.sign(item) if carries_authority(item) else item for item in items]
+        for item in items:
+            # Raises if a field is out of range, since peers would reject such a record.
+            decode_item(encode_item(item), local=True)
+
+        def put() -> None:
+            for key in forget:
+                self._dropped(Change(key, None, self._store.drop(key)))
+            self._durable = {(item.key, item.version) for item in items}
+            node.put(items, self._gossip.now())
+            self._gossip.pump()
+            # Drop leftovers: records that the store rejected as not newer caused no event.
+            self._durable.clear()
+            for item in items:
+                if (stored := self._store.lookup(item.key)) is not None and stored.version > item.version:
+                    self._report(Outranked(item))
+
+        with trio.CancelScope(shield=True):
+            await self._disk.commit([*items, *forget], put)
+
+    async def on_disk(self) -> None:
+        """Wait until all queued journal entries are on disk. Raises Unavailable."""
+        await self._disk.commit(())
+
+    def next_seq(self) -> int:
+        """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
+        self._sequence = max(self._sequence, self._store.own_sequence(self._me)) + 1
+        return self._sequence
+
+    async def collect_tombstones(self) -> None:
+        """If this host's endpoints have left many tombstones, write the records that let hosts drop them.
+
+        Call periodically: one call renumbers the live endpoint records, and a later call raises the floor.
+        """
+        items = self._store.collect(self._me)
+        if items:
+            # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
+            self._sequence = max(self._sequence, *(item.seq for item in items))
+            await self.commit(items)

@@ -1,0 +1,341 @@
+"""Applies ops (planned changes to kernel objects) in order, and decides how to batch them.
+
+Consecutive ops on FDB entries, neighbour entries, addresses and routes are sent in batches. Deleting an
+object that no longer exists is a success. A failed op does not stop the others.
+"""
+
+import contextlib
+import errno
+import functools
+import itertools
+from collections.abc import Callable, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, cast
+
+from meshd.core.plan import linklocal
+from meshd.core.plan.changes import kinds
+from meshd.core.plan.changes.ops import (
+    DelAddr,
+    DelElement,
+    Delete,
+    DelFdb,
+    DelLink,
+    DelNexthop,
+    Op,
+    PutAddr,
+    PutElement,
+    PutFdb,
+    PutLink,
+    PutRows,
+    RemakeLink,
+    RenameLink,
+    SetFirewall,
+)
+from meshd.core.plan.changes.stale_flows import (
+    after_element_changes,
+    after_table_recreation,
+    bridges,
+    is_forwarded,
+    unpublished_udp_ports,
+)
+from meshd.core.plan.objects import Addr, FdbKey, FdbTarget
+from meshd.errors import KernelError
+from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.failures import with_context
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.rows import addresses, bulk, rows
+from meshd.system.kernel.rows.messages import MESSAGES, Index, RunPacker
+
+RUN_ROWS = 200
+"""The number of FDB or neighbour entries that a bulk write puts in one netlink datagram.
+
+Each FDB entry of a VXLAN device needs per-CPU memory. The kernel keeps enough ready for a few hundred entries
+and refills it between sends. With 1,000 in one send, each entry takes four times as long.
+"""
+# The number of FDB or neighbour entries per system call in a bulk write. Even if the kernel refuses all of
+# them, the error replies (1 KiB each) fit into the socket's receive buffer.
+PACKED_ROWS = 10 * RUN_ROWS
+# If a bulk write has at least this many FDB entries for one device, a socket filter drops the kernel's events
+# for them. Reading each event would cost the event loop 5 us.
+FILLED_ROWS = 10_000
+
+Failures = list[tuple[Op, KernelError]]
+Groups = list[tuple[type, list[Op]]]
+
+_GONE = {errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.EADDRNOTAVAIL}
+
+
+class Applier:
+    """Applies ops in one namespace. Its methods block, and only one thread may use it at a time."""
+
+    def __init__(
+        self,
+        link: netlink.Netlink,
+        links: Links,
+        firewall: Firewall,
+        own_events: OwnEvents,
+        conntrack: Conntrack,
+    ) -> None:
+        self._netlink = link
+        self._links = links
+        self._firewall = firewall
+        self._own_events = own_events
+        self._conntrack = conntrack
+        self._local = functools.partial(addresses.local, link)
+
+    def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
+        """Apply ops in order, and return each failed op with its error.
+
+        ``peers`` describes the container end of each veth pair to create, by the host end's name.
+        """
+        self._own_events.is_applying = True
+        try:
+            return self._apply(ops, peers)
+        finally:
+            self._own_events.is_applying = False
+
+    def _apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None) -> Failures:
+        failures: Failures = []
+        together: Groups = []
+        there: set[str] = set()
+        # The names of devices that could not be deleted. The nftables set elements that restrict their
+        # traffic must stay.
+        kept: set[str] = set()
+        for kind, group in itertools.groupby(ops, type):
+            same = list(group)
+            if kind in MESSAGES:
+                together.append((kind, same))
+                continue
+            self._rows(together, failures, there)
+            together = []
+            if kind is PutRows:
+                self._write_bulk(same, failures, there)
+                continue
+            if kept:
+                guards = [op for op in same if _unguards_device(op, kept)]
+                words = "the object that it protects still exists"
+                failures += [(op, KernelError(kinds.text(op.named), words=words)) for op in guards]
+                same = [op for op in same if op not in guards]
+            for op, error in zip(same, self._apply_singly(kind, same, peers), strict=True):
+                if error is not None:
+                    failures.append((op, error))
+                    if isinstance(op, DelLink):
+                        kept.add(op.key)
+                elif isinstance(op, PutLink):
+                    there.add(op.key)
+        self._rows(together, failures, there)
+        self._error_of(self._release_link_local, ops)
+        return failures
+
+    def _release_link_local(self, ops: Sequence[Op]) -> None:
+        """Release the link-local addresses of the endpoints and networks that ``ops`` removed."""
+        elements = [op.key for op in ops if type(op) is DelElement]
+        macs = [op.key.mac for op in ops if type(op) is DelFdb]
+        if (elements or macs) and (claimants := self._firewall.learned("claimants")):
+            self._firewall.unlearn(linklocal.reserved_for_removed(claimants, elements, macs))
+
+    def _apply_singly(
+        self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
+    ) -> list[KernelError | None]:
+        """Apply ops that change devices or the firewall, and return each op's error or None."""
+        if kind is PutLink:
+            return self._links.ensure([op.link for op in ops], peers)
+        if kind is DelLink:
+            return self._links.delete([op.key for op in ops])
+        if kind is RenameLink:
+            return [self._links.rename(op.old, op.new) for op in ops]
+        if kind is RemakeLink:
+            outcome = self._links.delete([op.key for op in ops])
+            clear = [i for i, error in enumerate(outcome) if error is None]
+            for i, error in zip(clear, self._links.ensure([ops[i].link for i in clear]), strict=True):
+                outcome[i] = error
+            return outcome
+        if kind in (PutElement, DelElement):
+            return [self._error_of(self._change_elements, kind, ops)] * len(ops)
+        return [self._error_of(self._set_firewall, op) for op in ops]
+
+    @staticmethod
+    def _error_of(call: Callable[..., None], *args: object) -> KernelError | None:
+        try:
+            call(*args)
+        except KernelError as error:
+            return error
+        return None
+
+    def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
+        """Add or delete nftables set elements atomically, then delete outdated conntrack entries."""
+        puts = {op.key: op.value for op in ops} if kind is PutElement else {}
+        have = self._firewall.elements
+        gone = {} if puts else {op.key: have.get(op.key, b"") for op in ops}
+        # A saved ruleset brings back the elements of former endpoints, whose addresses may be in use again.
+        ended = {of: value for of, value in gone.items() if of not in self._firewall.foreign}
+        ports = unpublished_udp_ports({of: value for of, value in ended.items() if of in have})
+        self._firewall.change(puts, gone)
+        self._conntrack.forget(after_element_changes(puts, ended, self._firewall.elements), self._local)
+        if ports:
+            self._conntrack.forget_udp({port for port, *_ in ports}, functools.partial(is_forwarded, ports))
+
+    def _set_firewall(self, op: SetFirewall) -> None:
+        whole = dict(op.elements)
+        if self._firewall.set(op.text, whole):
+            ours = {*self._links.indices(bridges(whole), set()).values()}
+            subnets = {(at.ip, at.prefix) for at in addresses.read(self._netlink) if at.ifindex in ours}
+            self._conntrack.forget(after_table_recreation(whole, sorted(subnets)), self._local)
+
+    def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
+        """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""
+        if not groups:
+            return
+        devices = [[] if kind is DelNexthop else [op.key.dev for op in group] for kind, group in groups]
+        index = self._links.indices([*set().union(*devices)], there)
+        messages: list[bytes] = []
+        sent: list[Op] = []
+        answers: list[KernelError | None] = []
+        for (kind, group), on in zip(groups, devices, strict=True):
+            known: list[Any] = (
+                group if index.keys() >= set(on) else _with_existing_device(group, index, failures)
+            )
+            sent += known
+            if kind is PutAddr:
+                self._delete_unmarked([op.key for op in known], index)
+            if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
+                answers += self._netlink.transact(messages)
+                messages = []
+                answers += self._write_runs(kind, [op.key for op in known], [op.value for op in known], index)
+            else:
+                messages += self._pack_and_expect(kind, known, index)
+        answers += self._netlink.transact(messages)
+        if answers.count(None) == len(sent):
+            return
+        taken: list[PutFdb] = []
+        for op, error in zip(sent, answers, strict=True):
+            if error is None:
+                continue
+            if error.errno == errno.EEXIST and isinstance(op, PutFdb):
+                taken.append(op)
+            elif not _is_gone(op, error):
+                failures.append((op, _op_error(op, error)))
+        if taken:
+            self._replace(taken, index, failures)
+
+    def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
+        """Delete those ``addrs`` that another program has added, so that we can add them again as meshd's."""
+        with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
+            ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
+            self._netlink.transact(self._pack_and_expect(DelAddr, ops, index))
+
+    def _write_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
+        """Write FDB and neighbour entries in bulk.
+
+        Each entry that the kernel refuses is retried as a separate op, so that its error can be reported.
+        """
+        for kind, keys, values in (columns for op in ops for columns in op.columns()):
+            devices = {key.dev for key in keys}
+            index = self._links.indices([*devices], there)
+            if index.keys() >= devices:
+                refused = self._write_runs(kind, keys, values, index)
+                keys, values = itertools.compress(keys, refused), itertools.compress(values, refused)
+            self._rows([(kind, [*map(kind, keys, values)])], failures, there)
+
+    def _write_runs(
+        self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
+    ) -> list[KernelError | None]:
+        """Write many FDB or neighbour entries, packing similar entries into a single buffer.
+
+        A second thread packs the next buffer while the kernel processes the current one.
+        """
+        answers: list[KernelError | None] = []
+        pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
+        filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
+
+        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.Run | None]:
+            some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
+            return some, of_some, pack(some, of_some, index)
+
+        with self._own_events.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
+            for some, of_some, run in packer.map(packed, range(0, len(keys), PACKED_ROWS)):
+                if run is None:
+                    messages = self._pack_and_expect(kind, [*map(kind, some, of_some)], index)
+                    for at in range(0, len(messages), RUN_ROWS):
+                        answers += self._netlink.transact(messages[at : at + RUN_ROWS])
+                    continue
+                if is_fdb and index[some[0].dev] != filled:
+                    self._expect_run(some[0], of_some[0], run, index)
+                answers += self._netlink.transact_run(run.data, len(some), RUN_ROWS)
+        return answers
+
+    def _pack_and_expect(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
+        """Pack the ops' netlink messages, and tell the event watcher that the resulting events are ours."""
+        messages = MESSAGES[kind]
+        if messages.events:
+            self._own_events.rows(messages.events(ops, index))
+        keys = [op.key for op in ops]
+        if messages.run is None:
+            return messages.pack(keys, index)
+        return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
+
+    def _expect_run(self, key: FdbKey, target: FdbTarget, run: bulk.Run, index: Index) -> None:
+        if run.vteps:
+            self._own_events.expect_run(key.where, True, index[key.dev], run.macs, run.vteps)
+        else:
+            self._own_events.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
+
+    def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
+        """Overwrite existing entries in the FDBs of VXLAN devices.
+
+        If the old entry uses a nexthop, or lacks meshd's flag (NTF_EXT_LEARNED), it is deleted first. The
+        VXLAN driver would otherwise report success without replacing the entry.
+        """
+        messages: list[bytes] = []
+        owner: list[int] = []
+        asked = [message for op in ops for message in rows.get_fdb(index[op.key.dev], [op.key.mac])]
+        for i, (op, answer) in enumerate(zip(ops, self._netlink.get(asked), strict=True)):
+            row = next(rows.parse(answer), None) if isinstance(answer, bytes) else None
+            alike = row is not None and row.flags & rows.NTF_EXT_LEARNED
+            if row is None or not alike or (row.nhid is None) != (op.value.nhid is None):
+                messages += rows.del_fdb([op.key], index)
+                owner.append(i)
+                self._own_events.expect_entry(("self", False, index[op.key.dev], op.key.mac, None))
+            messages += rows.put_fdb([(op.key, op.value)], index, replace=True)
+            owner.append(i)
+        answers = zip(owner, self._netlink.transact(messages), strict=True)
+        refused = {i: error for i, error in answers if error is not None and error.errno != errno.ENOENT}
+        failures += [(ops[i], _op_error(ops[i], error)) for i, error in refused.items()]
+
+
+def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
+    """Return the ops whose device exists.
+
+    Of the other ops, a deletion counts as successful, and any other op is added to ``failures``.
+    """
+    for op in ops:
+        if op.device not in index and not isinstance(op, Delete):
+            words = f"device {op.device} does not exist"
+            failures.append((op, KernelError(kinds.text(op.named), errno=errno.ENODEV, words=words)))
+    return [op for op in ops if op.device in index]
+
+
+def _unguards_device(op: Op, devices: Set[str]) -> bool:
+    """Return whether an op deletes nftables tables or set elements that restrict one of ``devices``."""
+    if isinstance(op, DelElement):
+        return op.device in devices
+    return isinstance(op, SetFirewall) and not op.text
+
+
+def _is_gone(op: Op, error: KernelError) -> bool:
+    """Return whether a delete failed only because the object no longer exists.
+
+    When a device leaves its bridge, the kernel removes the bridge's FDB entries for that device. A later
+    request to delete such an entry fails with EOPNOTSUPP, which therefore also counts.
+    """
+    if not isinstance(op, Delete):
+        return False
+    left = isinstance(op, DelFdb) and op.key.where == "master"
+    return error.errno in _GONE or (left and error.errno == errno.EOPNOTSUPP)
+
+
+def _op_error(op: Op, error: KernelError) -> KernelError:
+    return with_context(kinds.text(op.named), error)

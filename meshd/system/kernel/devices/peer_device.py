@@ -1,0 +1,28 @@
+"""Reads an endpoint's interface inside its container, without entering the container (see containers.py)."""
+
+from meshd.core.plan.objects import PeerDevice
+from meshd.errors import KernelError
+from meshd.model import text_ip
+from meshd.system.kernel.devices import lanlinks, linkdump
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.rows import addresses
+
+
+def read(link: netlink.Netlink, port: str) -> PeerDevice | None:
+    """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
+    here = linkdump.get(link, port)
+    return read_at(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
+
+
+def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> PeerDevice | None:
+    """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
+    (answer,) = link.get([lanlinks.get_in_namespace(index, nsid)])
+    if isinstance(answer, KernelError):
+        return None
+    there = linkdump.parse(answer)
+    try:
+        found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid, ifindex=index), settled=False))
+    except KernelError:  # the device or its namespace was deleted just now
+        return None
+    ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
+    return PeerDevice(there.name, up and there.up, tuple(ips), there.mac, there.peer)

@@ -1,0 +1,207 @@
+"""Adds a NIC to a bridge or removes it again, moving the host's addresses and routes along in one batch.
+
+A port's addresses must move to the bridge, because the bridge receives all of the port's frames, and IPv6
+does not answer there for an address of the port. Each address is added to its new device before it is deleted
+from the old one, so connections survive. The kernel completes a batch even if this process is killed.
+
+Two kernel work queues would still cause packet loss:
+
+* A bridge that gets its first carrier sends nothing until a work queue has run, and an ARP request lost in
+  that time is repeated only after a second. So we change the bridge's txqueuelen, which activates it at once
+  (dev_qdisc_change_tx_queue_len, dev_activate), and copy the NIC's neighbour entries to the bridge.
+* The local route of an IPv6 address is created by a work queue (addrconf_dad_work). So we delete IPv6
+  addresses from the old device in a second batch, once they work on the new device.
+
+With both measures, 24 moves lost no ping at intervals of 5 ms. A busy machine may still lose a frame.
+"""
+
+import errno
+import time
+from collections.abc import Iterable, Sequence
+
+from meshd import config
+from meshd.errors import KernelError
+from meshd.model import text_first
+from meshd.system.kernel.devices import configuration, linkwrite
+from meshd.system.kernel.devices.configuration import ConfigItem, Device
+from meshd.system.kernel.devices.linkdump import IFLA_ADDRESS, IFLA_MASTER, IFLA_TXQLEN
+from meshd.system.kernel.netlink import frames, netlink
+
+BRIDGE_V6_SETTLE_S = 0.2  # longest wait for the work queue that activates an IPv6 address; measured: 1-2 ms
+BRIDGE_V6_SETTLE_STEP_S = 0.001
+
+_THERE = (errno.EEXIST,)
+_AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
+_ANY = (*range(1, 134),)  # every Linux errno, as the errors to ignore for a request that may fail
+# The number of requests, and of bytes, to reserve in a netlink batch for changing the NIC and the bridge
+# themselves.
+_LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024
+_NAMED_MAX = 4  # an error message lists at most this many addresses and routes
+
+_Step = tuple[bytes, tuple[int, ...], str]
+"""One step of moving a NIC: (netlink request, errnos to ignore, description for error messages)."""
+
+
+def join(
+    link: netlink.Netlink,
+    nic: Device,
+    bridge: Device,
+    mac: bytes,
+    lost: Sequence[ConfigItem] = (),
+    *,
+    queue: int,
+) -> list[ConfigItem]:
+    """Add a NIC to a bridge, move its configuration to the bridge, and return that configuration.
+
+    The bridge gets the MAC address ``mac``. ``queue`` is the bridge's txqueuelen. ``lost`` holds addresses
+    and routes to restore, which disappeared when another program deleted the bridge.
+
+    On failure, rolls the change back and raises KernelError, which names anything that could not be restored.
+    """
+    before = configuration.read(link, nic.number)
+    on_bridge = configuration.read(link, bridge.number)
+    again = configuration.without(lost, [*before, *on_bridge])
+    later = [thing for thing in before if configuration.is_v6_address(thing)]
+    steps = [
+        _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
+        _link(nic, f"{nic.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)),
+        *_start(bridge, queue),
+        *_add_steps([*before, *again], nic, bridge),
+        *_delete_steps([thing for thing in before if thing not in later], nic),
+    ]
+    steps += _copy_neighbours(link, nic, bridge, len(steps))
+    refused = _run_steps(link, steps)
+    if not refused:
+        _wait_for(link, later, bridge)
+        refused = _run_steps(link, _delete_steps(later, nic))
+    left = [item for item in configuration.read(link, nic.number) if not configuration.is_link_local(item)]
+    if not refused and not left:
+        return before
+    why = refused[0] if refused else KernelError(f"{nic.name} still has {_items_text(left)}")
+    problems = _run_steps(link, _add_steps(before, nic, nic))
+    _wait_for(link, later, nic)
+    added = configuration.without(configuration.read(link, bridge.number), on_bridge)
+    problems += _run_steps(link, [*_delete_steps(added, bridge), _standalone(nic)])
+    raise _rollback_error(why, nic, before, configuration.read(link, nic.number), problems)
+
+
+def leave(
+    link: netlink.Netlink,
+    nic: Device,
+    bridge: Device | None,
+    mac: bytes,
+    moving: Sequence[ConfigItem],
+    lost: Sequence[ConfigItem] = (),
+    source: Device | None = None,
+) -> list[KernelError]:
+    """Remove a NIC from a bridge. If the kernel refuses a step, continue, and return the errors at the end.
+
+    The addresses and routes in ``moving`` move from the bridge to the NIC. Those in ``lost`` have disappeared
+    from both devices, and are restored on the NIC. ``source`` is the name and ifindex that the NIC had when
+    ``lost`` was saved. The bridge gets the MAC ``mac``; ``bridge`` is None if it no longer exists.
+
+    Raises KernelError if the kernel cannot be queried at all.
+    """
+    put_back = _add_steps(lost, source or nic, nic)
+    if bridge is None:
+        return _run_steps(link, [*put_back, _standalone(nic)])
+    later = [thing for thing in moving if configuration.is_v6_address(thing)]
+    steps = [
+        *_add_steps(moving, bridge, nic),
+        *put_back,
+        *_delete_steps([thing for thing in moving if thing not in later], bridge),
+    ]
+    steps += _copy_neighbours(link, bridge, nic, len(steps))
+    refused = _run_steps(link, steps)
+    _wait_for(link, later, nic)
+    new_mac = _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
+    return refused + _run_steps(link, [*_delete_steps(later, bridge), _standalone(nic), new_mac])
+
+
+def _start(bridge: Device, queue: int) -> list[_Step]:
+    """Return steps that activate a bridge at once, by raising its txqueuelen and then restoring it."""
+    lengths = (queue + 1, queue)
+    return [_link(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length)) for length in lengths]
+
+
+def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
+    """Return steps that copy learned neighbour entries from ``source`` to ``target``.
+
+    Only as many are copied as fit into a netlink batch that already has ``used`` requests.
+    """
+    known = configuration.neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
+    return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
+
+
+def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Device) -> None:
+    """Wait up to BRIDGE_V6_SETTLE_S for IPv6 addresses to work on a device.
+
+    A time-out is not an error: at worst a packet is lost.
+    """
+    wanted = {configuration.address_of(thing) for thing in things}
+    until = time.monotonic() + BRIDGE_V6_SETTLE_S
+    while wanted - configuration.local_v6(link, device.number) and time.monotonic() < until:
+        time.sleep(BRIDGE_V6_SETTLE_STEP_S)
+
+
+def fits(things: Iterable[ConfigItem]) -> bool:
+    """Return whether one netlink batch can hold all requests that move ``things`` to another device."""
+    sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
+    count, size = 2 * len(sizes) + _LINK_STEPS, sum(sizes) + _LINK_STEPS_BYTES
+    return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES
+
+
+def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
+    return linkwrite.change(attributes, device.number, up=up), (), what
+
+
+def _standalone(nic: Device) -> _Step:
+    return _link(nic, f"{nic.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
+
+
+def _add_steps(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
+    ordered = configuration.ordered(things)
+    steps = zip(configuration.put(ordered, source, target), ordered, strict=True)
+    return [(message, _THERE, f"{configuration.text(thing)} on {target.name}") for message, thing in steps]
+
+
+def _delete_steps(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
+    return [
+        (message, _AWAY, f"removing the moved configuration from {device.name}")
+        for message in configuration.delete_requests(things, device)
+    ]
+
+
+def _run_steps(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelError]:
+    answers = link.transact([message for message, _, _ in steps])
+    return [
+        KernelError(what, errno=error.errno, words=error.words or error.what)
+        for (_, tolerated, what), error in zip(steps, answers, strict=True)
+        if error is not None and error.errno not in tolerated
+    ]
+
+
+def _rollback_error(
+    why: KernelError,
+    nic: Device,
+    before: Sequence[ConfigItem],
+    now: Sequence[ConfigItem],
+    problems: Sequence[KernelError],
+) -> KernelError:
+    """Build the error for a failed move, saying whether the rollback restored everything."""
+    missing = configuration.without(before, now)
+    if missing or problems:
+        told = _items_text(missing) if missing else problems[0].what
+        return KernelError(
+            f"{nic.name} could not become a port ({why.what}), and is now missing {told}",
+            "reapply this host's network configuration to the interface, "
+            "e.g. with ifup or networkctl reconfigure",
+            errno=why.errno,
+        )
+    return KernelError(
+        f"{nic.name} could not become a port: {why.what}; the change was rolled back", errno=why.errno
+    )
+
+
+def _items_text(things: Sequence[ConfigItem]) -> str:
+    return text_first(things, _NAMED_MAX, configuration.text)

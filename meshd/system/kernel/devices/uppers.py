@@ -1,0 +1,89 @@
+"""Finds the devices that are stacked on an interface ("upper devices"), in any network namespace.
+
+meshd checks for them before the two changes that would silently harm them: deleting an interface deletes its
+upper devices, and creating an ipvlan switches all ipvlans of that parent to the new one's mode.
+
+The kernel does not list upper devices across namespaces, so each namespace is searched. The daemon may not
+see every namespace. It therefore also asks the kernel to create a macvlan on the interface: the error reveals
+whether a macvlan or ipvlan is already there.
+"""
+
+import errno
+import secrets
+from collections.abc import Iterator
+
+from meshd.core.plan.host.parents import Upper
+from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite, nsids
+from meshd.system.kernel.devices.linkdump import LinkInfo
+from meshd.system.kernel.netlink import frames, netlink
+
+IPVLANS = ("ipvlan", "ipvtap")
+MACVLANS = ("macvlan", "macvtap")
+# device kinds that are stacked on the device that their IFLA_LINK names
+STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")
+IFLA_VXLAN_LINK = 3
+
+# Used to test whether the kernel would create a device, without creating it. The kernel rejects this name
+# only after all its other checks have passed.
+INVALID_NAME = "m/trial"
+
+
+def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
+    """Yield the devices stacked on an interface, in all visible namespaces. Raises KernelError."""
+    for seen in linkdump.read(link):
+        if _lower(seen) == index and not seen.elsewhere:
+            yield Upper(seen.kind, seen.name, seen.mode)
+    known = nsids.known(link)
+    yield from _in_namespaces(link, index, known)
+    nsids.assign_to_named(link)
+    yield from _in_namespaces(link, index, sorted({*nsids.known(link)} - {*known}))
+
+
+def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
+    """Return an ipvlan that already exists on the interface ``index``, if any. Raises KernelError."""
+    parent = linkdump.get(link, "", index)
+    if parent is None:
+        return None
+    if parent.kind in IPVLANS:  # the kernel would put a new ipvlan on this ipvlan's NIC
+        return Upper(parent.kind, parent.name, parent.mode)
+    (error,) = link.transact(
+        [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
+    )
+    refusal = error.errno if error else 0
+    # The trial request for a macvlan always fails, because its name is invalid. EINVAL means that nothing
+    # else was wrong, so the interface has no ipvlan. If the interface is itself a macvlan, EINVAL proves
+    # nothing, because the kernel then checks the macvlan's parent instead.
+    if refusal == errno.EINVAL and parent.kind not in MACVLANS:
+        return None
+    hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
+    return next((upper for upper in visible(link, index) if upper.kind in IPVLANS), hidden)
+
+
+def dependent(link: netlink.Netlink, index: int) -> Upper | None:
+    """Return a device that would be deleted with this interface, if any. Raises KernelError.
+
+    Call this only just before deleting the interface. The check briefly creates a passthru macvlan on the
+    interface, and the interface loses frames meanwhile.
+    """
+    if found := next(visible(link, index), None):
+        return found
+    name = f"mt{secrets.token_hex(4)}"
+    # Detect devices in namespaces that we cannot see: creating a passthru macvlan fails if the parent carries
+    # any other macvlan or ipvlan.
+    create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
+    error, _ = link.transact([create, linkwrite.delete(name)])
+    kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
+    return Upper(kind) if kind else None
+
+
+def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> Iterator[Upper]:
+    for nsid in namespaces:
+        for seen in nsids.devices(link, nsid):
+            if _lower(seen) == index and seen.elsewhere and seen.nsid == nsids.own(link):
+                yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)
+
+
+def _lower(seen: LinkInfo) -> int:
+    if seen.kind == "vxlan":
+        return frames.number(seen.data.get(IFLA_VXLAN_LINK))
+    return seen.peer if seen.kind in STACKED else 0

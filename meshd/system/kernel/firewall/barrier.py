@@ -1,0 +1,175 @@
+"""Keeps the policy barrier's tc filters in the kernel. plan/barrier.py says what they do."""
+
+from collections.abc import Iterable, Mapping
+
+from meshd.core.plan import barrier, names
+from meshd.core.plan.barrier import GuardedDirection, Slot
+from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
+from meshd.core.plan.changes.kinds import Named
+from meshd.core.plan.claims import BARRIER_PREFERENCE
+from meshd.core.plan.kerneloptions import MissingOptionError
+from meshd.core.plan.objects import Finding, Link
+from meshd.core.plan.rulesets import Changes
+from meshd.errors import KernelError
+from meshd.system.kernel.firewall import tcfilters
+from meshd.system.kernel.netlink.netlink import Netlink
+
+
+class Barrier:
+    """Writes and repairs the filters. Methods block; use one thread at a time.
+
+    A filter drops everything that the nftables rules have not marked. So call ``lift`` before a write to the
+    rules' sets, and ``extend`` after it. ``links`` are always meshd's devices, as the kernel has them.
+    """
+
+    def __init__(self, link: Netlink) -> None:
+        self._netlink = link
+        self._guarded: set[GuardedDirection] = set()
+        self._pending: set[GuardedDirection] = set()  # the endpoints whose rules are not in the kernel yet
+        self._installed: dict[Slot, bytes] = {}
+        self._was_read = False
+        self._exempt_ports: set[str] = set()
+        self.inherited: set[GuardedDirection] = set()
+        """The endpoints that the daemon's previous run protected, and that have no record so far."""
+        self.refused: dict[Slot, KernelError] = {}
+        """The filters that could not be written or deleted."""
+
+    @property
+    def in_use(self) -> bool:
+        """Whether any endpoint is behind the barrier."""
+        return bool(self._guarded or self.inherited)
+
+    @property
+    def missing(self) -> int:
+        """The number of refused filters, without those for which the kernel lacks an option."""
+        return sum(not isinstance(error, MissingOptionError) for error in self.refused.values())
+
+    def expendable(self, *, keep_pods: bool) -> set[GuardedDirection]:
+        """Return the inherited endpoints whose filters may go. ``keep_pods`` exempts NetworkPolicy's."""
+        return {each for each in self.inherited if not (keep_pods and each.pod)}
+
+    def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
+        """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
+        lifted = False
+        for element, data in changes.items():
+            if element.set in barrier.ALL_SETS:
+                barred = barrier.guarded_by_element(element)
+                if data is None:
+                    lifted |= barred in self._guarded or barred in self.inherited
+                    for each in (self._guarded, self._pending, self.inherited):
+                        each.discard(barred)
+                else:
+                    self._pending.add(barred)
+        if lifted:
+            self._converge(links)
+
+    def extend(self, links: Mapping[str, Link], changed: Iterable[str], *, has_rules: bool) -> None:
+        """Add the filters for newly isolated endpoints, and for the devices that were ``changed``.
+
+        ``has_rules`` says whether the last write to the policy's nftables table succeeded.
+        """
+        added = has_rules and self._adopt_pending()
+        if (devices := {*changed}) and self._installed:
+            self._installed = {
+                slot: each for slot, each in self._installed.items() if slot.device not in devices
+            }
+        if added or (devices and self.in_use):
+            self._converge(links)
+
+    def spare(self, port: str, links: Mapping[str, Link], *, spared: bool) -> None:
+        """Leave a new bridge port without the qdisc, so that another program can add its own, or end that."""
+        if not spared:
+            self._exempt_ports.discard(port)
+            self._converge(links)
+            return
+        self._exempt_ports.add(port)
+        if any(slot.device == port for slot in self._installed):
+            self._installed = {slot: each for slot, each in self._installed.items() if slot.device != port}
+            tcfilters.delete_qdiscs(self._netlink, self._indices([port]).values())
+
+    def repair(
+        self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool, keep_pods: bool = False
+    ) -> list[Named]:
+        """Undo other programs' changes, and return the repaired filters. Raises KernelError.
+
+        If ``deletions`` is true, also delete the unwanted filters that the daemon's previous run left.
+        """
+        if has_rules:
+            self._adopt_pending()
+        if self._was_read and not (self.in_use or self._installed):
+            return []
+        before, self._installed = self._installed, self._read(links)
+        if not self._was_read:
+            self.inherited, self._was_read = (
+                barrier.guarded_in_filters(self._installed, links) - self._guarded,
+                True,
+            )
+        if deletions:
+            self.inherited -= self.expendable(keep_pods=keep_pods)
+        damaged = [slot for slot, program in before.items() if self._installed.get(slot) != program]
+        self._converge(links)
+        return [_named(slot) for slot in damaged if slot in self._installed]
+
+    def remove(self, links: Mapping[str, Link]) -> None:
+        """Delete all filters."""
+        self._guarded, self._pending, self.inherited = set(), set(), set()
+        self._converge(links)
+
+    def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
+        """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
+        barred = self._guarded | self._pending
+        have, wanted = self._read(links), barrier.wanted(barred, links)
+
+        def finding(slot: Slot, why: str) -> Finding:
+            return Finding(
+                *_named(slot), why + (f"; {self.refused[slot].what}" if slot in self.refused else "")
+            )
+
+        missing = [
+            finding(slot, "differs" if slot in have else WHY_ABSENT)
+            for slot in sorted(wanted)
+            if have.get(slot) != wanted[slot] and not isinstance(self.refused.get(slot), MissingOptionError)
+        ]
+        return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
+
+    def _adopt_pending(self) -> bool:
+        coming, self._pending = self._pending, set()
+        self._guarded |= coming
+        self.inherited -= coming
+        return bool(coming)
+
+    def _indices(self, devices: Iterable[str]) -> dict[str, int]:
+        found = ((name, self._netlink.index_of(name)) for name in {*devices})
+        return {name: index for name, index in found if index is not None}
+
+    def _read(self, links: Mapping[str, Link]) -> dict[Slot, bytes]:
+        # A device that another program has renamed is left alone, and so keeps its filters.
+        return tcfilters.read(self._netlink, self._indices(filter(names.is_ours, links)))
+
+    def _converge(self, links: Mapping[str, Link]) -> None:
+        wanted = barrier.wanted(self._guarded | self.inherited, links)
+        puts = {
+            slot: program
+            for slot, program in wanted.items()
+            if self._installed.get(slot) != program and slot.device not in self._exempt_ports
+        }
+        stale = [slot for slot in self._installed if slot not in wanted]
+        try:
+            index = self._indices(slot.device for slot in (*puts, *stale))
+            puts = {slot: program for slot, program in puts.items() if slot.device in index}
+            refused = tcfilters.put(self._netlink, puts, index)
+            refused |= tcfilters.delete(
+                self._netlink, [slot for slot in stale if slot.device in index], index
+            )
+        except KernelError as error:
+            refused = dict.fromkeys((*puts, *stale), error)
+        self._installed |= {slot: program for slot, program in puts.items() if slot not in refused}
+        for slot in stale:
+            if slot not in refused:
+                del self._installed[slot]
+        self.refused = refused
+
+
+def _named(slot: Slot) -> Named:
+    where = f"dev {slot.device} {slot.hook} pref {BARRIER_PREFERENCE} handle {slot.handle}"
+    return "tc", f"filter {where} (policy barrier)"

@@ -1,0 +1,333 @@
+"""Finds and deletes conntrack entries through ctnetlink. plan/changes/stale_flows.py decides which are stale.
+
+Normally the whole table is dumped, and only buffers that contain a relevant address or port are parsed. If
+there are many connections, we ask the kernel to filter the dump (Linux 5.8; older kernels return everything).
+We never filter by IPv6 address, because a kernel bug inverts that match (ctnetlink_filter_match_tuple()
+compares with !ipv6_addr_cmp()).
+
+Entries are deleted by original tuple and id, so a newer connection with the same tuple is not affected.
+Layouts: linux/netfilter/nfnetlink_conntrack.h.
+"""
+
+import errno
+import functools
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from socket import AF_INET, AF_INET6, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP
+from typing import NamedTuple
+
+from meshd.core.plan.changes.stale_flows import (
+    ConntrackEntry,
+    FlowChanges,
+    Published,
+    TcpConnection,
+    is_stale,
+)
+from meshd.errors import KernelError
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall.nftelements import BODY_BYTES, NFGENMSG
+from meshd.system.kernel.host import sysctls
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink.frames import attribute, attributes, nested
+
+# The most filtered conntrack dumps to request. If more would be needed, one unfiltered dump is faster,
+# because each filtered dump walks the whole conntrack table (9 ms at 262,144 buckets).
+CONNTRACK_FILTERS_MAX = 8
+# Up to this many connections, one unfiltered dump (2 us per connection) is cheaper than filtered dumps.
+CONNTRACK_ALL_MAX = 10_000
+
+SUBSYSTEM = 1  # NFNL_SUBSYS_CTNETLINK
+IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_STATS = 0, 1, 2, 5
+CTA_STATS_GLOBAL_ENTRIES = 1
+CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_ID, CTA_ZONE, CTA_FILTER = 1, 2, 12, 18, 25
+CTA_STATUS, CTA_TIMEOUT = 3, 7
+IPS_SEEN_REPLY, IPS_ASSURED = 1 << 1, 1 << 2
+CTA_TUPLE_IP, CTA_TUPLE_PROTO = 1, 2
+CTA_IP_SRC, CTA_IP_DST = {4: 1, 16: 3}, {4: 2, 16: 4}
+CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
+CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
+FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
+NEAR_BYTES = {4: 3, 16: 8}
+"""Maps an address's length to the length of its /24 or /64 prefix, both in bytes.
+
+A conntrack dump is searched for these prefixes instead of for every single address.
+"""
+# The most addresses and ports to search for in the raw bytes of a conntrack dump. With more, parsing the
+# whole dump is faster.
+MARKS_MAX = 64
+CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_SCTP = 4, 1, 3
+CTA_PROTOINFO_STATE, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL = 1, 4
+SYN_SENT, SYN_RECV, ESTABLISHED, FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE = range(1, 9)
+TCP_FLAG_CLOSE_INIT = 0x04  # this end has sent the first FIN
+SCTP_ESTABLISHED = 4
+# A UDP flow or a connection attempt has no end that conntrack could see. It counts as open for this long
+# after its last packet.
+ACTIVE_S = 10
+REREAD_AT_ONCE = 16  # few, so that a connection attempt has little time to succeed before it is deleted
+
+_ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
+_Requests = list[tuple[bytes, Collection[bytes]]]
+
+
+class _Entry(NamedTuple):
+    tracked: ConntrackEntry
+    family: int
+    name: bytes  # the netlink attributes that identify the conntrack entry in a delete request
+    protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
+    sport: int  # the client's port
+    assured: bool  # whether a UDP flow has the longer timeout of a stream
+    left_s: int  # until the entry expires
+
+
+class Conntrack:
+    """The conntrack table of one namespace. Methods block; use one thread at a time."""
+
+    def __init__(self) -> None:
+        self._netlink: netlink.Netlink | None = None
+
+    def close(self) -> None:
+        """Close the socket."""
+        if self._netlink is not None:
+            self._netlink.close()
+
+    def forget(self, changed: FlowChanges, local: Callable[[], Set[bytes]]) -> int:
+        """Delete the connections that ``changed`` has made stale, and return how many there were.
+
+        ``local`` returns this host's addresses, and is called only if they are needed. Does nothing on a
+        kernel without ctnetlink. Raises KernelError.
+        """
+        if changed == FlowChanges() or (count := self._count()) == 0:
+            return 0
+        matters = changed.unmasqueraded_ips or any(one.address is None for one in changed.published)
+        here = local() if matters else frozenset()
+        at: dict[tuple[int, int], tuple[Published, ...]] = {}
+        for one in changed.published:
+            at[one.protocol, one.dport] = (*at.get((one.protocol, one.dport), ()), one)
+        return self._delete(
+            entry
+            for dump, marks in _requests(changed, count)
+            for entry in self._dump(dump, marks)
+            if is_stale(
+                entry.tracked, changed._replace(published=at.get(_protocol_and_port(entry.tracked), ())), here
+            )
+        )
+
+    def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
+        """Delete the conntrack entries of UDP flows to ``ports`` for which ``stale`` returns True.
+
+        Return the number of deleted entries. Raises KernelError.
+        """
+        if self._count() == 0:
+            return 0
+        udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((IPPROTO_UDP,))))
+        marks = [*map(_dport, ports)]
+        return self._delete(
+            entry
+            for family in (AF_INET, AF_INET6)
+            for entry in self._dump(
+                _filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _search_patterns(marks)
+            )
+            if entry.tracked.protocol == IPPROTO_UDP and stale(entry.tracked)
+        )
+
+    def _delete(self, stale: Iterable[_Entry]) -> int:
+        """Delete conntrack entries, and return how many there were.
+
+        An entry that is listed twice counts once.
+        """
+        return self._delete_named({entry.name: entry.family for entry in stale})
+
+    def _delete_named(self, families: Mapping[bytes, int]) -> int:
+        deletes = [request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()]
+        failures.check("deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT})
+        return len(deletes)
+
+    def open_connections(self, ips: Set[bytes]) -> int:
+        """Count the open connections and active UDP flows that DNAT has directed to these addresses.
+
+        Raises KernelError.
+        """
+        timeout_s = functools.cache(lambda name: sysctls.read(sysctls.CONNTRACK + name) or 0)
+        return sum(_is_in_use(entry, timeout_s) for entry in self._redirected(ips))
+
+    def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
+        """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError.
+
+        Those in TIME_WAIT are left out, because a new SYN replaces their entries. After the server's reset it
+        does not: a client that reuses its port would reach the same server again.
+        """
+        tcp = (entry for entry in self._redirected(ips) if entry.tracked.protocol == IPPROTO_TCP)
+        return [_connection(entry) for entry in tcp if _state(entry) != TIME_WAIT]
+
+    def _redirected(self, ips: Set[bytes]) -> Iterator[_Entry]:
+        if self._count() != 0:
+            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)):
+                if entry.tracked.reply_src in ips and entry.tracked.is_redirected:
+                    yield entry
+
+    def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
+        """Delete the entries of connections that ``redirected_tcp`` returned. Raises KernelError.
+
+        An attempt that has been answered since then keeps its entry.
+        """
+        families = {each: frames.family(each.tracked.src) for each in connections}
+        self._delete_named({each.name: family for each, family in families.items() if each.answered})
+        attempts = [(each.name, family) for each, family in families.items() if not each.answered]
+        for at in range(0, len(attempts), REREAD_AT_ONCE):
+            entries = self._reread(dict(attempts[at : at + REREAD_AT_ONCE]))
+            self._delete(entry for entry in entries if not _connection(entry).answered)
+
+    def _reread(self, families: Mapping[bytes, int]) -> Iterator[_Entry]:
+        """Yield the present state of those named entries that still exist."""
+        gets = [request(IPCTNL_MSG_CT_GET, family, name) for name, family in families.items()]
+        for (name, family), answer in zip(families.items(), self._socket().get(gets), strict=True):
+            if isinstance(answer, KernelError):
+                failures.check("reading a conntrack entry", [answer], {errno.ENOENT})
+            elif (entry := _entry(family, attributes(answer, BODY_BYTES))) and entry.name == name:
+                yield entry
+
+    def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
+        """Return the source and destination of each connection from these addresses. Raises KernelError."""
+        pairs = (
+            entry.tracked[1:3]
+            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(sources))
+        )
+        return {(src, dst) for src, dst in pairs if src in sources}
+
+    def _socket(self) -> netlink.Netlink:
+        if self._netlink is None:
+            with failures.as_kernel_error("conntrack"):
+                self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
+        return self._netlink
+
+    def _count(self) -> int | None:
+        """Return the number of connections in this namespace, or None if the kernel does not report it."""
+        (answer,) = self._socket().get([request(IPCTNL_MSG_CT_GET_STATS, 0)])
+        if isinstance(answer, KernelError):
+            return None
+        attrs = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
+        return None if attrs is None else int.from_bytes(attrs, "big")
+
+    def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
+        """Yield conntrack entries, parsing only the buffers that contain a byte string from ``marks``."""
+        chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
+        relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
+        for (family, _), attrs in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
+            if entry := _entry(family, attrs):
+                yield entry
+
+
+def _protocol_info(entry: _Entry) -> Mapping[int, bytes]:
+    kind = CTA_PROTOINFO_SCTP if entry.tracked.protocol == IPPROTO_SCTP else CTA_PROTOINFO_TCP
+    return frames.within(attributes(entry.protocol_info), kind)
+
+
+def _state(entry: _Entry) -> int:
+    return int.from_bytes(_protocol_info(entry).get(CTA_PROTOINFO_STATE, b""))
+
+
+def _connection(entry: _Entry) -> TcpConnection:
+    state = _state(entry)
+    is_open = state in (SYN_RECV, ESTABLISHED, FIN_WAIT)
+    if state == CLOSE_WAIT:  # a client that has closed its half may still wait for the response
+        flags = _protocol_info(entry).get(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")
+        is_open = bool(flags[0] & TCP_FLAG_CLOSE_INIT)
+    return TcpConnection(entry.tracked, entry.sport, state not in (SYN_SENT, CLOSE), is_open, entry.name)
+
+
+def _is_in_use(entry: _Entry, timeout_s: Callable[[str], int]) -> bool:
+    """Return whether a flow still needs its server. ``timeout_s`` reads one of conntrack's timeouts."""
+    protocol = entry.tracked.protocol
+    if protocol == IPPROTO_UDP:
+        return timeout_s("udp_timeout_stream" if entry.assured else "udp_timeout") - entry.left_s <= ACTIVE_S
+    if protocol != IPPROTO_TCP:
+        return protocol == IPPROTO_SCTP and _state(entry) == SCTP_ESTABLISHED
+    if _state(entry) == SYN_SENT:
+        return timeout_s("tcp_timeout_syn_sent") - entry.left_s <= ACTIVE_S
+    return _connection(entry).is_open
+
+
+def _requests(changed: FlowChanges, count: int | None) -> _Requests:
+    """Return the dump requests that find all conntrack entries that ``changed`` may have made stale.
+
+    Each request is paired with packed addresses and ports to search for. A buffer of the dump needs parsing
+    only if it contains one of those.
+    """
+    v4 = sorted(ip for ip in changed.released_ips if len(ip) == 4)
+    v6 = sorted(changed.released_ips - set(v4))
+    filters = len(changed.published) + 2 * len(v4) + bool(v6)
+    few = count is not None and count <= CONNTRACK_ALL_MAX
+    if changed.unmasqueraded_ips or few or filters > CONNTRACK_FILTERS_MAX:
+        # Search for prefixes instead of addresses: thousands of addresses share only a few prefixes.
+        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.unmasqueraded_ips}
+        marks = {*changed.released_ips, *near, *(_dport(one.dport) for one in changed.published)}
+        return [(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(marks))]
+    asked: _Requests = [(_dump_to_port(one), (_dport(one.dport),)) for one in changed.published]
+    for ip in v4:
+        from_it = nested(CTA_TUPLE_IP, attribute(CTA_IP_SRC[4], ip))
+        asked += [
+            (_filtered(AF_INET, which, from_it, FILTER_SRC), (ip,))
+            for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY)
+        ]
+    if v6:
+        asked.append((request(IPCTNL_MSG_CT_GET, AF_INET6), v6))
+    return asked
+
+
+def _protocol_and_port(tracked: ConntrackEntry) -> tuple[int, int]:
+    return tracked.protocol, tracked.dport
+
+
+def _search_patterns(marks: Collection[bytes]) -> Collection[bytes]:
+    """Return the byte strings to search a dump for, or only b"" (which always matches) if too many."""
+    return marks if len(marks) <= MARKS_MAX else (b"",)
+
+
+def _dport(port: int) -> bytes:
+    return attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
+
+
+def _dump_to_port(one: Published) -> bytes:
+    flags = FILTER_PROTOCOL | FILTER_DST_PORT
+    to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one.dport))
+    if one.address is not None and len(one.address) == 4:
+        flags |= FILTER_DST
+        to_it += nested(CTA_TUPLE_IP, attribute(CTA_IP_DST[4], one.address))
+    return _filtered(frames.family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
+
+
+def _filtered(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
+    """Pack a dump request for entries that match ``tuple_`` in the fields that ``flags`` selects."""
+    of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
+    body = nested(which, tuple_) + nested(CTA_FILTER, frames.u32(of, flags))
+    return request(IPCTNL_MSG_CT_GET, family, body)
+
+
+def request(kind: int, family: int, body: bytes = b"") -> bytes:
+    """Pack a ctnetlink request."""
+    return frames.request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
+
+
+def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
+    """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
+    one, other = _tuple(frames.within(attrs, CTA_TUPLE_ORIG)), _tuple(frames.within(attrs, CTA_TUPLE_REPLY))
+    if one is None or other is None:
+        return None
+    name = nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
+    name += b"".join(attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
+    protocol, src, dst, sport, dport = one
+    _, from_, back, from_port, _ = other
+    status, left_s = (int.from_bytes(attrs.get(kind, b"")) for kind in (CTA_STATUS, CTA_TIMEOUT))
+    tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back, bool(status & IPS_SEEN_REPLY))
+    info = attrs.get(CTA_PROTOINFO, b"")
+    return _Entry(tracked, family, name, info, sport, bool(status & IPS_ASSURED), left_s)
+
+
+def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:
+    """Read (protocol, source, destination, source port, destination port)."""
+    addresses, ports = frames.within(parts, CTA_TUPLE_IP), frames.within(parts, CTA_TUPLE_PROTO)
+    src = addresses.get(CTA_IP_SRC[4]) or addresses.get(CTA_IP_SRC[16])
+    dst = addresses.get(CTA_IP_DST[4]) or addresses.get(CTA_IP_DST[16])
+    if src is None or dst is None or CTA_PROTO_NUM not in ports:
+        return None
+    sport, dport = (int.from_bytes(ports.get(kind, b"")) for kind in (CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT))
+    return ports[CTA_PROTO_NUM][0], src, dst, sport, dport

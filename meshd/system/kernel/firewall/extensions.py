@@ -1,0 +1,80 @@
+"""Reads the settings of iptables extensions, of which nft's JSON listing shows only the name.
+
+Layouts: linux/netfilter/nf_tables_compat.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3),
+xt_multiport.h (revision 1), xt_rpfilter.h.
+"""
+
+import struct
+from collections.abc import Iterator
+from typing import Any
+
+from meshd.core.plan.host import verdicts
+from meshd.system.kernel.netlink import frames
+
+NFTA_EXPR_NAME, NFTA_EXPR_DATA = 1, 2
+NFTA_MATCH_NAME, NFTA_MATCH_INFO = 1, 3
+XT_CONNTRACK_STATE, XT_CONNTRACK_STATE_ALIAS = 1, 1 << 13
+XT_RPFILTER_LOOSE, XT_RPFILTER_VALID_MARK, XT_RPFILTER_ACCEPT_LOCAL, XT_RPFILTER_INVERT = 1, 2, 4, 8
+XT_MULTIPORT_DESTINATION = 1
+STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 256}
+
+_CONNTRACK = struct.Struct("=146xHHH")  # match_flags, invert_flags, state_mask
+_MULTIPORT = struct.Struct("=BB15H15s?")  # flags, count, ports, whether each port starts a range, invert
+_READ = ("comment", "conntrack", "multiport", "rpfilter")
+
+
+def are_in(rule: dict[str, Any]) -> bool:
+    """Return whether ``resolve`` has anything to read in a rule."""
+    return any(verdicts.extension(part, "match") in _READ for part in rule["expr"])
+
+
+def resolve(rule: dict[str, Any], expressions: bytes) -> None:
+    """Rewrite a listed rule's comment, ``--ctstate``, ``--dports`` and ``-m rpfilter`` in nft's own form.
+
+    ``expressions`` is the rule's NFTA_RULE_EXPRESSIONS. meshd's own comments become extensions too, when its
+    rules go through iptables-save and iptables-restore.
+    """
+    settings = dict(_matches(expressions))
+    if "comment" in settings:
+        rule["comment"] = settings["comment"].partition(b"\0")[0].decode(errors="replace")
+    for index, part in enumerate(rule["expr"]):
+        if verdicts.extension(part, "match") == "rpfilter" and settings.get("rpfilter"):
+            rule["expr"][index] = _reverse_path(settings["rpfilter"][0]) or part
+    places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "multiport"]
+    if len(places) == 1 and (ports := _destination_ports(settings.get("multiport", b""))):
+        rule["expr"][places[0]] = ports
+    places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "conntrack"]
+    if len(places) == 1 and len(info := settings.get("conntrack", b"")) >= _CONNTRACK.size:
+        tested, inverted, mask = _CONNTRACK.unpack_from(info)
+        if tested & ~XT_CONNTRACK_STATE_ALIAS == XT_CONNTRACK_STATE and not mask & ~sum(STATES.values()):
+            states = [name for name, bit in STATES.items() if bool(mask & bit) != bool(inverted)]
+            rule["expr"][places[0]] = {
+                "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}
+            }
+
+
+def _destination_ports(info: bytes) -> verdicts.Part | None:
+    if len(info) < _MULTIPORT.size or info[0] != XT_MULTIPORT_DESTINATION:
+        return None
+    _, count, *ports, starts_range, inverted = _MULTIPORT.unpack_from(info)
+    wanted = [
+        {"range": ports[index : index + 2]} if starts_range[index] else port
+        for index, port in enumerate(ports[:count])
+    ]
+    port = {"payload": {"protocol": "th", "field": "dport"}}
+    return {"match": {"op": "!=" if inverted else "==", "left": port, "right": {"set": wanted}}}
+
+
+def _reverse_path(flags: int) -> verdicts.Part | None:
+    if flags & XT_RPFILTER_LOOSE and flags & XT_RPFILTER_ACCEPT_LOCAL:
+        return None  # nft has no such check
+    keys = {"saddr": True, "mark": flags & XT_RPFILTER_VALID_MARK, "iif": not flags & XT_RPFILTER_LOOSE}
+    lookup = {"fib": {"result": "oif", "flags": [key for key, used in keys.items() if used]}}
+    return {"match": {"op": "==", "left": lookup, "right": not flags & XT_RPFILTER_INVERT}}
+
+
+def _matches(expressions: bytes) -> Iterator[tuple[str, bytes]]:
+    for expression in map(frames.attributes, frames.array(expressions)):
+        if frames.text(expression.get(NFTA_EXPR_NAME)) == "match":
+            data = frames.within(expression, NFTA_EXPR_DATA)
+            yield frames.text(data.get(NFTA_MATCH_NAME)), data.get(NFTA_MATCH_INFO, b"")

@@ -1,0 +1,184 @@
+"""Reads other programs' nftables tables, and lists our bridges and the host's uplinks. All calls block."""
+
+import contextlib
+import errno
+import functools
+import ipaddress
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from meshd.core.plan import names
+from meshd.core.plan.host.verdicts import Packet
+from meshd.core.plan.objects import Chain
+from meshd.errors import KernelError
+from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel.firewall import extensions, nftelements, nfttool
+from meshd.system.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.rows import addresses
+
+NFT_MSG_NEWRULE, NFT_MSG_GETRULE = 6, 7
+NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 1, 3, 4
+
+_ABOUT = "reading other tables' chains"
+
+
+def listing(own_events: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
+    """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
+    try:
+        output = nfttool.run(own_events, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
+        found = [item[kind] for item in nfttool.listed(output) if kind in item]
+    except ValueError as error:
+        raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
+    for rule in found if kind == "rule" else ():  # nft prints a statement that has no JSON form as text
+        rule["expr"] = [part if isinstance(part, dict) else {"text": part} for part in rule.get("expr", ())]
+    return found
+
+
+def _rules_of(own_events: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
+    """List the rules of a table, also if its name is an nft keyword. Raises KernelError."""
+    try:
+        return listing(own_events, "rule", "table", family, table)
+    except KernelError:
+        return [rule for rule in listing(own_events, "rule", "ruleset", family) if rule["table"] == table]
+
+
+def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
+    """Return whether a chain in nft's JSON listing is a base chain that sees IP packets at ``hook``."""
+    return chain.get("hook") == hook and chain["family"] in ("ip", "ip6", "inet")
+
+
+def chain_of(listed: dict[str, Any]) -> Chain:
+    """Identify a chain in nft's JSON listing."""
+    return Chain(listed["family"], listed["table"], listed["name"])
+
+
+class Table:
+    """Another program's nftables table. ``names`` lists its chains, each of which is read at most once."""
+
+    def __init__(self, own_events: OwnEvents, family: str, name: str, chain_names: list[str]) -> None:
+        self._own_events = own_events
+        self._place = (family, name)
+        self.names = chain_names
+        self.is_owned = is_owned(family, name)
+        self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
+        # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
+        if not self.is_owned:
+            rules = _rules_of(own_events, family, name)
+            self._resolve_extensions(rules)
+            for rule in rules:
+                self.chains.setdefault(rule["chain"], []).append(rule)
+
+    def rules(self, chain: str) -> list[dict[str, Any]]:
+        """Return the rules of a chain.
+
+        Return [] if the chain was just deleted, or if nft rejects its name.
+        """
+        if self.is_owned and chain not in self.chains:
+            self.chains[chain] = []
+            with contextlib.suppress(KernelError):
+                self.chains[chain] = listing(self._own_events, "rule", "chain", *self._place, chain)
+        return self.chains.get(chain, [])
+
+    def _resolve_extensions(self, rules: list[dict[str, Any]]) -> None:
+        if not (unclear := {rule["handle"]: rule for rule in rules if extensions.are_in(rule)}):
+            return
+        family, name = self._place
+        request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
+        with _netfilter() as link:
+            chunks = link.dump(request)
+        kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
+        for _, attrs in frames.parse(chunks, kind, nftelements.NFGENMSG):
+            if rule := unclear.get(int.from_bytes(attrs[NFTA_RULE_HANDLE])):
+                extensions.resolve(rule, attrs.get(NFTA_RULE_EXPRESSIONS, b""))
+
+
+class Firewalls:
+    """The other programs' nftables tables at one value of the kernel's transaction counter, read on demand.
+
+    ``generation`` is None if the kernel has no nftables. Methods raise KernelError.
+    """
+
+    def __init__(self, own_events: OwnEvents, generation: int | None) -> None:
+        self.generation = generation
+        self._own_events = own_events
+        self._tables: dict[tuple[str, str], Table] = {}
+
+    def on(self, hook: str) -> dict[Table, list[dict[str, Any]]]:
+        """Return the base chains on a hook, by table. NAT chains are left out, because they can be huge."""
+        found: dict[Table, list[dict[str, Any]]] = {}
+        for chain in self._chains:
+            if (
+                is_on_hook(chain, hook)
+                and chain.get("type") != "nat"
+                and not names.is_our_table(chain["table"])
+            ):
+                found.setdefault(self._table(chain["family"], chain["table"]), []).append(chain)
+        return found
+
+    @functools.cached_property
+    def _chains(self) -> list[dict[str, Any]]:
+        return [] if self.generation is None else listing(self._own_events, "chain", "chains")
+
+    def _table(self, *place: str) -> Table:
+        family, name = place
+        if (family, name) not in self._tables:
+            chains = [each["name"] for each in self._chains if (each["family"], each["table"]) == place]
+            self._tables[family, name] = Table(self._own_events, family, name, chains)
+        return self._tables[family, name]
+
+
+@contextlib.contextmanager
+def _netfilter() -> Iterator[netlink.Netlink]:
+    with (
+        failures.as_kernel_error(_ABOUT),
+        contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link,
+    ):
+        yield link
+
+
+def is_owned(family: str, table: str) -> bool:
+    """Return whether an nftables table has the flag ``owner``, so that only its creator can change it."""
+    request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
+    with _netfilter() as link:
+        (answer,) = link.get([request])
+    return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
+
+
+class Sender(NamedTuple):
+    """The containers on one bridge, as the source of simulated packets that test other firewalls."""
+
+    bridge: str
+    family: str  # ip or ip6
+    address: str = ""  # the bridge's address, which stands in for the containers' addresses; "" if unknown
+    outbound: bool = True  # whether the bridge's containers have a route out of their network
+
+    def packet(self, **more: str) -> Packet:
+        """Describe a connection's first packet from these containers. ``more`` adds nft meta fields."""
+        meta = {"iifname": self.bridge, "nfproto": "ipv4" if self.family == "ip" else "ipv6", **more}
+        source = {f"{self.family} saddr": self.address} if self.address else {}
+        return {"ct state": "new", **source, **{f"meta {key}": value for key, value in meta.items()}}
+
+
+def topology() -> tuple[list[Sender], list[str]]:
+    """Return a description of the containers on our bridges, and the names of the host's uplink interfaces.
+
+    There is one Sender for each address of each bridge. If the host has none of our bridges, there is one
+    Sender per address family, which stands for any future bridge. Raises KernelError.
+    """
+    with failures.as_kernel_error(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
+        found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
+        devices = interfaces.names()
+    senders: list[Sender] = []
+    uplinks: dict[str, None] = {}
+    for each in found:
+        device, ip = devices.get(each.ifindex, "lo"), ipaddress.ip_address(each.ip)
+        if ip.version == 6 and ip.is_link_local:
+            continue
+        family, routed = "ip" if ip.version == 4 else "ip6", str(ip) not in names.NAME_SERVERS
+        if not names.is_ours(device):
+            uplinks |= {device: None} if routed and device != "lo" else {}
+        elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
+            senders.append(Sender(device, family, str(ip) if routed else "", routed))
+    return senders or [Sender(names.ANY_BRIDGE, "ip"), Sender(names.ANY_BRIDGE, "ip6")], list(uplinks)

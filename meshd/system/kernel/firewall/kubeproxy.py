@@ -1,0 +1,82 @@
+"""Finds a Kubernetes Service's backends in kube-proxy's rules. All calls block.
+
+Unlike the API server, the rules show what this node really does, and reading them needs no credentials.
+"""
+
+import contextlib
+import errno
+import re
+import socket
+from collections.abc import Iterator, Sequence
+
+from meshd.core.state.kubeservices import CHAIN, IPVS_DEVICE, TABLE, Forward, Forwarding
+from meshd.errors import KernelError
+from meshd.model import text_ip
+from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel.firewall import rawrules, rulewalk
+from meshd.system.kernel.firewall.rawrules import LegacyTable, NftTable, Table
+from meshd.system.kernel.firewall.rulewalk import Ending, Packet
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.rows import addresses
+
+ABOUT = "reading kube-proxy's rules"
+NODE_PORTS = range(30000, 32768)  # Kubernetes' default
+# The chains that refuse calls to a Service without backends, and to an unused ClusterIP.
+IPTABLES_REFUSING = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES")
+NFT_REFUSING = ("service-endpoints-check", "nodeport-endpoints-check", "cluster-ips-check")
+_NFT_CHAIN = r"(?:service|external|endpoint)-[A-Z0-9]{8}-"
+_NAME = re.compile(rf"(?:{_NFT_CHAIN})?([a-z0-9-]+/[a-z0-9-]+)(?:[/: ]|$)")  # in a chain's name or a comment
+_EXTERNAL = re.compile(r"KUBE-EXT|external-[A-Z0-9]{8}-")
+
+
+def forwarding(source: bytes, destination: bytes, protocol: int, port: int) -> Forwarding:
+    """Say what this node does with a call. A protocol and port of 0 stand for all. Raises KernelError."""
+    with failures.as_kernel_error(ABOUT):
+        with contextlib.closing(netlink.Netlink()) as link:
+            names = interfaces.names()
+            holders = {names.get(each.ifindex) for each in addresses.read(link) if each.ip == destination}
+        if IPVS_DEVICE in (names.values() if holders and port in NODE_PORTS else holders):
+            raise KernelError(ABOUT, errno=errno.EOPNOTSUPP, words="its ipvs mode is not supported")
+        packet = Packet(source, destination, bool(holders), protocol, port)
+        with contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
+            found = _search(link, packet) if port or not holders else []
+    return Forwarding(sorted({*_forwards(found)}), bool(holders), _source_for(destination))
+
+
+def _search(link: netlink.Netlink, packet: Packet) -> list[Ending]:
+    family = "ip" if len(packet.destination) == 4 else "ip6"
+    translating = [*rawrules.dnat_chains(link, family)]
+    filters: list[Table] = [NftTable(link, family, "filter"), LegacyTable(family, "filter")]
+    refusing = [(table, chain) for table in filters for chain in IPTABLES_REFUSING]
+    *checks, last_check = ((NftTable(link, family, TABLE), chain) for chain in NFT_REFUSING)
+
+    def walk(asked: Packet) -> list[Ending]:
+        found = [
+            each for start in translating for each in rulewalk.endings(*start, asked) if each.address != b""
+        ]
+        served = {(each.protocol, each.port) for each in found}
+        refused = (each for start in (*refusing, *checks) for each in rulewalk.endings(*start, asked))
+        return found + [each for each in refused if (each.protocol, each.port) not in served]
+
+    if (found := walk(packet)) or packet.to_host:
+        return found
+    if packet.port:  # the other ports of an external address may belong to a real machine
+        others = walk(packet._replace(protocol=0, port=0))
+        found = [each for each in others if not any(map(_EXTERNAL.match, each.trail))]
+    return found or rulewalk.endings(*last_check, packet)
+
+
+def _forwards(endings: Sequence[Ending]) -> Iterator[Forward]:
+    for protocol, port, address, new_port, marked, trail in endings:
+        if address is None:
+            raise KernelError(ABOUT, errno=errno.EOPNOTSUPP, words="a DNAT rule has an unknown form")
+        name = next((found[1] for each in trail if (found := _NAME.match(each))), "")
+        own = not address or any(CHAIN.match(each) or re.match(_NFT_CHAIN, each) for each in trail)
+        yield Forward(name, protocol, port, text_ip(address) if address else "", new_port, marked, own)
+
+
+def _source_for(destination: bytes) -> str:
+    with contextlib.suppress(OSError), socket.socket(frames.family(destination), socket.SOCK_DGRAM) as sock:
+        sock.connect((text_ip(destination), 1))  # this sends nothing
+        return str(sock.getsockname()[0])
+    return ""

@@ -1,0 +1,177 @@
+"""Finds the rules that test or set the packet mark, in nftables and iptables-legacy. All calls block.
+
+nftables is read through netlink, because nft's listing lacks the settings of iptables extensions, and some
+versions cannot list a locked table. Layouts: linux/netfilter/nf_tables.h, xt_mark.h.
+"""
+
+import contextlib
+import errno
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from meshd.core.plan import names
+from meshd.core.plan.host import openings
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import extensions, foreign, legacy, nftelements
+from meshd.system.kernel.netlink import frames, netlink
+
+WHOLE = 0xFFFF_FFFF
+
+NFTA_RULE_CHAIN, NFTA_RULE_USERDATA = 2, 7
+NFTA_META_DREG, NFTA_META_KEY, NFT_META_MARK = 1, 2, 3
+NFTA_BITWISE_MASK = 4
+NFTA_CMP_OP, NFTA_CMP_DATA, NFT_CMP_NEQ = 2, 3, 1
+NFTA_RANGE_FROM_DATA, NFTA_RANGE_TO_DATA = 3, 4
+NFTA_LOOKUP_SET, NFT_REG32_00 = 1, 8
+
+_XT_MARK = struct.Struct("=II")  # value, mask
+_CONSTANTS = {"immediate": 2, "bitwise": 5}  # NFTA_IMMEDIATE_DATA, NFTA_BITWISE_XOR
+_NOTHING_TO_READ = {errno.EINVAL, errno.EOPNOTSUPP, errno.ENOENT}
+
+Attributes = dict[int, bytes]
+
+
+class Comparison(NamedTuple):
+    """A test of whether the masked mark is between two values."""
+
+    mask: int
+    low: int
+    high: int
+
+
+class Assignment(NamedTuple):
+    """A change of the mark."""
+
+    bits: int  # the bits that it sets
+
+
+Use = Comparison | Assignment
+
+
+class MarkRule(NamedTuple):
+    """One use of the mark in another program's rule."""
+
+    family: str  # an nftables family, iptables-legacy or ip6tables-legacy
+    table: str
+    chain: str
+    number: int  # the rule's handle, or its position in iptables-legacy
+    use: Use
+    only_bridges: bool  # the rule names meshd's bridges
+
+
+def read() -> list[MarkRule]:
+    """Return the uses of the mark in all rules that are not meshd's. Raises KernelError."""
+    with (
+        failures.as_kernel_error("reading other firewalls' rules"),
+        contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link,
+    ):
+        return [*_in_nftables(link), *_in_legacy()]
+
+
+def _in_legacy() -> Iterator[MarkRule]:
+    for place, rule, name, settings in legacy.extensions():
+        for use in _extension(name, settings):
+            yield MarkRule(*place, use, names.BRIDGE.encode() in (rule.into, rule.out))
+
+
+def _extension(name: str, settings: bytes) -> Iterator[Use]:
+    if name in ("mark", "MARK"):
+        value, mask = _XT_MARK.unpack_from(settings)
+        yield Comparison(mask, value, value) if name == "mark" else Assignment(value)
+
+
+def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
+    chunks = netlink.dump_unless(link, nftelements.request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
+    kind = nftelements.SUBSYSTEM << 8 | foreign.NFT_MSG_NEWRULE
+    for (number, _), rule in frames.parse(chunks, kind, nftelements.NFGENMSG):
+        family, table = nftelements.FAMILY_NAMES[number], frames.text(rule[foreign.NFTA_RULE_TABLE])
+        packed = rule.get(foreign.NFTA_RULE_EXPRESSIONS, b"")
+        comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
+        if names.is_our_table(table) or openings.COMMENT.search(comments):
+            continue
+        parts = [
+            (frames.text(each[extensions.NFTA_EXPR_NAME]), frames.within(each, extensions.NFTA_EXPR_DATA))
+            for each in map(frames.attributes, frames.array(packed))
+        ]
+        for use in _uses(parts, _Sets(link, family, table)):
+            chain, handle = frames.text(rule[NFTA_RULE_CHAIN]), int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
+            compared = [_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]
+            yield MarkRule(family, table, chain, handle, use, names.BRIDGE.encode() in compared)
+
+
+class _Sets(NamedTuple):
+    """The sets and maps of one table."""
+
+    link: netlink.Netlink
+    family: str
+    table: str
+
+    def keys_of(self, name: bytes) -> Iterator[bytes]:
+        which = frames.string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self.table)
+        which += frames.attribute(nftelements.NFTA_SET_ELEM_LIST_SET, name)
+        request = nftelements.request(nftelements.NFT_MSG_GETSETELEM, self.family, which)
+        chunks = netlink.dump_unless(self.link, request, _NOTHING_TO_READ)
+        kind = nftelements.SUBSYSTEM << 8 | nftelements.NFT_MSG_NEWSETELEM
+        for _, found in frames.parse(chunks, kind, nftelements.NFGENMSG):
+            for element in frames.array(found.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
+                yield _value(frames.attributes(element), nftelements.NFTA_SET_ELEM_KEY)
+
+
+def _uses(parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Use]:
+    for index, (name, data) in enumerate(parts):
+        if name in ("match", "target"):  # their attributes have the same numbers
+            extension = frames.text(data[extensions.NFTA_MATCH_NAME])
+            yield from _extension(extension, data.get(extensions.NFTA_MATCH_INFO, b""))
+        elif name == "meta" and int.from_bytes(data[NFTA_META_KEY]) == NFT_META_MARK:
+            source, settings = parts[index - 1]
+            if NFTA_META_DREG in data:
+                yield from _follow(data[NFTA_META_DREG], parts[index + 1 :], sets)
+            elif source in _CONSTANTS:
+                yield Assignment(frames.number(_value(settings, _CONSTANTS[source])))
+
+
+def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Comparison]:
+    """Follow the mark from its load into ``register`` to its comparison. A rule that copies it has none."""
+    mask, is_swapped = WHOLE, False
+
+    def number(value: bytes, fill: bytes = b"\0") -> int:
+        value = value.ljust(4, fill)
+        return int.from_bytes(value) if is_swapped else frames.number(value)
+
+    for index, (name, data) in enumerate(parts):
+        if name == "lookup":
+            at = _offset(register)
+            keys = {number(key[at : at + 4]) for key in sets.keys_of(data[NFTA_LOOKUP_SET]) if key[at:]}
+            if is_swapped:  # the keys are the bounds of intervals, and 0 begins the gap before the first
+                yield Comparison(mask, min(keys - {0}, default=1), max(keys, default=1))
+            else:
+                yield from (Comparison(mask, key, key) for key in keys)
+            return
+        if name in ("meta", "ct", "payload") and data.get(NFTA_META_DREG, register) != register:
+            continue  # loads the next field of a concatenation
+        if name == "byteorder":
+            is_swapped = True
+        elif name == "bitwise":
+            mask &= number(_value(data, NFTA_BITWISE_MASK), b"\xff")
+        else:
+            if name == "range":
+                low, high = _value(data, NFTA_RANGE_FROM_DATA), _value(data, NFTA_RANGE_TO_DATA)
+                yield Comparison(mask, number(low), number(high))
+            elif name == "cmp":
+                low = high = _value(data, NFTA_CMP_DATA)  # shorter than the mark if it is a prefix
+                if int.from_bytes(data[NFTA_CMP_OP]) > NFT_CMP_NEQ:  # one bound, or a range's first
+                    kind, second = parts[index + 1] if parts[index + 1 :] else ("", {})
+                    high = _value(second, NFTA_CMP_DATA) if kind == "cmp" else WHOLE.to_bytes(4)
+                yield Comparison(mask & number(b"\xff" * len(low)), number(low), number(high))
+            return
+
+
+def _offset(register: bytes) -> int:
+    """Return where a register's bytes begin in a concatenation. Registers have 16 bytes or 4."""
+    number = int.from_bytes(register)
+    return (number - NFT_REG32_00) * 4 if number >= NFT_REG32_00 else (number - 1) * 16
+
+
+def _value(data: Attributes, kind: int) -> bytes:
+    return frames.within(data, kind).get(nftelements.NFTA_DATA_VALUE, b"")

@@ -1,0 +1,540 @@
+"""Manages our nftables tables: nft(8) creates them as a whole, and netlink changes their set elements.
+
+New tables get their first elements in nft's own transaction, so that no rule ever sees an empty set. But nft
+does not always store what it is given: version 1.1.7 swaps the bytes of a key of the type ``ct zone``. So the
+elements are then read back, and any set that differs is rewritten by netlink.
+
+To recognise its rules even after a restart, the daemon adds an empty chain, the "seal". The chain's name
+holds two hashes: one of the ruleset text, and one of nft's listing of the tables that the text created. While
+the listing still has that hash, the rules are unchanged. The hash excludes handles, counters and set
+elements; elements are compared individually. An extension (plan/rulesets.py) is not part of the text. Another
+empty chain has its hash.
+
+The kernel gets only the parts of the text that are in use (plan/pruning.py). If that is not all of it, the
+seal has a third hash, of those parts. A set's rules are loaded before its first element, and removed by a
+comparison some time after its last, so that a restarting container reloads none. Each step is one transaction
+that leaves the other sets in place. So no packet's verdict depends on it.
+
+The tables are read again only when the kernel's transaction counter shows a change by another program.
+"""
+
+import errno
+import hashlib
+import json
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import structlog
+
+from meshd.core.plan import kerneloptions, names, pruning
+from meshd.core.plan.elements import (
+    PREFIX,
+    PROTOCOLS,
+    SETS,
+    Element,
+    Elements,
+    SetSpec,
+    Usage,
+    fits,
+    key_fields,
+)
+from meshd.core.plan.firewall import script
+from meshd.core.plan.rulesets import Expiring
+from meshd.errors import KernelError
+from meshd.system.kernel.firewall import nftelements, nftforms, nfttool
+from meshd.system.kernel.firewall.nftsocket import NftSocket
+from meshd.system.kernel.netlink.own_events import OwnEvents
+
+log = structlog.get_logger("meshd.firewall")
+
+UNKNOWN = "# our tables, not as meshd set them"
+"""The placeholder that is reported as the ruleset text if meshd does not recognise its nftables tables.
+
+That happens if another program modified the tables, or another version of meshd created them. It also happens
+while tables from this cluster's former VXLAN port exist, so that the reconciler replaces those too.
+"""
+
+UNUSED_S = 10.0  # how long an empty set keeps its rules, at least
+
+_SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
+_EXTENDED = PREFIX + "extended_"
+# The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
+_VARYING = ("handle", "elem", "count")
+_FAST_PATH = "_fast"
+"""The name suffix of an nftables table that earlier versions leave behind when they are killed.
+
+That table's rules bypass the bridge and use outdated ifindexes, so meshd deletes it.
+"""
+
+
+class ForeignPort(NamedTuple):
+    """A TCP, UDP or SCTP port on this host that another cluster's daemon publishes or uses for VXLAN."""
+
+    table: str  # the name of the other cluster's nftables tables
+    protocol: int  # the IP protocol number
+    families: tuple[int, ...]
+    address: bytes | None  # the packed host address that the port is on, or None for all addresses
+    port: int
+
+
+_ANOTHERS = re.compile(rf"{names.MARK}(-\d+)?\Z")
+_PUBLISHED = (("publish4", 4), ("publish6", 6), ("everywhere4", 4), ("everywhere6", 6))
+
+
+class Firewall:
+    """Manages the nftables tables named ``table``, one per nftables family.
+
+    Methods block; use one thread at a time.
+    """
+
+    def __init__(
+        self,
+        own_events: OwnEvents,
+        table: str = names.MARK,
+        sets: Mapping[str, SetSpec] = SETS,
+        socket: NftSocket | None = None,
+    ) -> None:
+        self.table = table
+        self._own_events = own_events
+        self._sets = sets
+        self._is_feature_table = sets is not SETS
+        self.socket = socket or NftSocket(own_events)
+        self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
+        self._text = ""
+        self._pruner = pruning.Pruner(sets)
+        self._parts = ""  # the end of the seal's name, which identifies the loaded parts of the text
+        self._pruned_for: frozenset[str] | None = None  # the conditions that those parts suit, if known
+        self._sizes: Counter[str] = Counter()  # the number of ``elements`` in each set
+        self._emptied: dict[str, float] = {}  # when each set last lost an element; see ``prune``
+        self._tables: list[str] | None = None  # the existing tables, as conditions; None until they are read
+        self._siblings: dict[str, Firewall] = {}
+        self.extension = ""  # an nft script that adds to the tables; see ``extend``
+        self.forms: Sequence[str] = ()  # the texts between which the tables can change in place (nftforms.py)
+        self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
+        self._extended = ""  # the chain that names the tables' extension, as last listed
+        self._handles: list[
+            int
+        ] = []  # of our tables, as last listed; a table that is created anew has another
+        # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
+        self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
+        self._unrestored: Elements = {}  # those of them whose sets a reloaded, smaller form lacks
+        self.elements: Elements = {}  # a cache of the elements in our nftables sets
+        self.foreign: set[Element] = set()  # those of them that another program has added
+        # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
+        # value changes whenever another program edits nftables.
+        self._epoch: int | None = None
+
+    def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
+        """Return a Firewall for the nftables tables of the feature ``name``. It shares this object's socket.
+
+        A feature's tables differ from meshd's main tables in two ways. Set elements that rules have added at
+        run time survive when the tables are replaced. And a change to set elements is always a single
+        transaction, however large it is.
+        """
+        self._siblings[name] = Firewall(self._own_events, f"{self.table}_{name}", sets, self.socket)
+        return self._siblings[name]
+
+    def close(self) -> None:
+        """Close the socket."""
+        self.socket.close()
+
+    def is_untouched(self) -> bool:
+        """Return True if our nftables tables cannot have changed since we last read or wrote them."""
+        return self._epoch == self.socket.epoch()
+
+    def current(self, candidate: str = "") -> tuple[str, Elements]:
+        """Return the ruleset text that our tables were created from, and their set elements.
+
+        The text is "" if there are no tables. The text is UNKNOWN if another program has modified the rules.
+        It is also UNKNOWN if the tables were created neither from the text that we last wrote nor from the
+        text ``candidate`` or one of ``forms``. Raises KernelError.
+        """
+        epoch = self.socket.epoch()
+        if epoch == self._epoch:
+            return self._text, dict(self.elements)
+        families = self._families()
+        if not families:
+            self._text, self.elements = "", {}
+        else:
+            handles = self._handles
+            listing, seal = self._listing(families)
+            if seal and candidate and not self._text and seal[0] != _hash(candidate):
+                self.socket.options.test_used(candidate)  # the previous daemon may have adapted the text
+            texts = {
+                _hash(self._adapted(text)): text for text in (self._text, candidate, *self.forms) if text
+            }
+            if (
+                seal is None
+                or seal[1] != listing
+                or seal[0] not in texts
+                or self._former_tables(held := self.read_elements())
+            ):
+                self._epoch = None
+                return UNKNOWN, {}
+            if self._text:
+                self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
+            self._text, self.elements = texts[seal[0]], held
+            self._parts, self._pruned_for, self._sizes = seal[2], None, _sizes(held)
+            if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
+                self._restore_learned()
+        self._epoch = epoch  # from before the read, so that a change during the read causes another one
+        return self._text, dict(self.elements)
+
+    def read_elements(self) -> Elements:
+        """Read the elements of our nftables sets, even if we do not recognise the rules.
+
+        Raises KernelError.
+        """
+        families = self._families()
+        sets = [name for name, spec in self._sets.items() if spec.family in families and not spec.learned]
+        return self._read(self.table, sets)
+
+    def learned(self, name: str) -> Elements:
+        """Return the elements that rules have added to a dynamic set at run time. Raises KernelError."""
+        return self._read(self.table, [name])
+
+    def usage(self, name: str) -> dict[Element, Usage]:
+        """Return the elements of a dynamic nftables set, with their packet count and remaining lifetime."""
+        chunks = self._dump(self.table, name)
+        return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
+
+    def unlearn(self, elements: Iterable[Element]) -> None:
+        """Delete elements from dynamic sets. Errors are ignored, because they mean that those are gone."""
+        gone = dict.fromkeys(elements, b"")
+        # One element that has expired would abort the transaction, so each is added first.
+        add, delete = (pack(self.table, gone, self._sets) for pack in (nftelements.put, nftelements.delete))
+        if self.socket.commit(delete):
+            self.socket.commit([*add, *delete], whole=True)
+
+    def expiring(self, name: str) -> dict[Element, Expiring]:
+        """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
+        chunks = self._dump(self.table, name)
+        return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
+
+    def relearn(self, old: Mapping[Element, Expiring], new: Mapping[Element, Expiring]) -> bool:
+        """Replace elements of dynamic maps in one transaction. Return False if a packet changed one first."""
+        # A deletion ignores the value. Adding the old element first fails if the key now has another one.
+        compares, puts = (nftelements.put_expiring(self.table, each, self._sets) for each in (old, new))
+        deletes = nftelements.delete(self.table, dict.fromkeys(old, b""), self._sets)
+        return not self.socket.commit([*compares, *deletes, *puts], whole=True)
+
+    def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
+        """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
+
+        Return False if the tables already matched. Raises KernelError. If nft refuses the text, the old
+        tables stay in place.
+        """
+        elements = dict(elements or {})
+        found = self.current(text)
+        if found == (text, elements):
+            return False
+        if found[0] in self.forms and text in self.forms:
+            self._change_form(text, elements)
+        else:
+            self._replace(text, elements)
+        return True
+
+    def extend(self) -> None:
+        """Add ``extension`` to tables that lack it. Call ``current`` first. Raises KernelError."""
+        if not (self.extension and self._text) or self._extended == _EXTENDED + _hash(self.extension):
+            return
+        if self._extended:  # another version's
+            self._replace(self._text, self.elements)
+            return
+        epoch, self._epoch = self._epoch, None
+        seals = (each for each in self._objects if _SEAL.match(each.name))
+        unseal = "".join(f"delete chain {each.family} {self.table} {each.name}\n" for each in seals)
+        self.socket.run(unseal + self._extension_script())
+        self._seal(self._text, self._families())
+        self._epoch = epoch
+
+    def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
+        """Add and delete nftables set elements in one transaction.
+
+        If the kernel refuses because another program changed our tables, the tables are recreated. Raises
+        KernelError if that fails too.
+        """
+        have = self.elements
+        gone = {key: b"" for key in deletes if key in have}
+        gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
+        new = {key: data for key, data in puts.items() if have.get(key) != data}
+        self._sizes += _sizes(new)
+        try:
+            self._load_needed_parts()
+        except KernelError as error:
+            refused = [error]
+        else:
+            refused = self._commit(gone, new)
+        self._sizes -= _sizes(gone)
+        self._emptied |= dict.fromkeys((key.set for key in gone), time.monotonic())
+        for key in gone:
+            del have[key]
+        have.update(new)
+        self.foreign.difference_update(puts, deletes)
+        # Without the ruleset text, this object cannot recreate the tables. Raise an error, so that the
+        # reconciler recreates them.
+        if refused and not self._text:
+            raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
+        if refused:
+            self._replace(self._text, have)
+
+    def prune(self, unused_s: float = UNUSED_S) -> None:
+        """Like ``follow_tables``, but also remove the rules of sets that have been empty for ``unused_s``."""
+        since = time.monotonic() - unused_s
+        for firewall in (self, *self._siblings.values()):
+            firewall._emptied = {name: at for name, at in firewall._emptied.items() if at > since}
+        self.follow_tables()
+
+    def follow_tables(self) -> None:
+        """Load or remove the rules that depend on other tables, here and in siblings. Raises KernelError."""
+        for firewall in (self, *self._siblings.values()):
+            firewall._tables = None
+            firewall._load_needed_parts()
+
+    def _load_needed_parts(self) -> None:
+        """Bring the loaded parts of the text up to date, and keep all set elements. Raises KernelError."""
+        text = self._text
+        if not (text and self._pruner.conditions(text)):
+            return
+        holding = self._holding(text, {*self._sizes, *self._emptied})
+        if holding == self._pruned_for:
+            return
+        needed, parts = self._pruned(text, holding)
+        if parts != self._parts:
+            self._check_seal()
+            epoch, self._epoch = self._epoch, None
+            self.socket.run(nftforms.clearing(self.table, self._objects, needed, ()) + needed)
+            self._parts, self._pruned_for = parts, holding
+            self._seal(text, self._families())
+            self._epoch = epoch
+        self._pruned_for = holding
+
+    def _check_seal(self) -> None:
+        """Raise KernelError if another program has changed the rules. A new seal would hide that."""
+        if self.is_untouched():
+            return
+        handles = self._handles
+        listing, seal = self._listing(self._families())
+        handles, self._handles = self._handles, handles  # ``current`` has yet to notice new ones
+        if seal != (_hash(self._adapted(self._text)), listing, self._parts) or handles != self._handles:
+            raise self._changed_by_another()
+
+    def _changed_by_another(self) -> KernelError:
+        return KernelError(f"another program has changed the table {self.table}", errno=errno.ESTALE)
+
+    def _holding(self, text: str, filled: Iterable[str]) -> frozenset[str]:
+        """Return the conditions of ``text`` that hold while the sets ``filled`` have elements."""
+        conditions = self._pruner.conditions(text)
+        if self._tables is None and any(not each.startswith("@") for each in conditions):
+            main = self.table.partition("_")[0]
+            self._tables = [f"{family} {name.removeprefix(main)}" for name, family in self.socket.tables()]
+        return conditions & {*map(pruning.filled, filled), *(self._tables or ())}
+
+    def _pruned(self, text: str, holding: frozenset[str]) -> tuple[str, str]:
+        """Return the needed parts of ``text`` for this kernel, and the ending for their seal's name."""
+        needed = self._pruner.prune(text, holding)
+        return self._adapted(needed), "" if needed == text else f"_{_hash(needed)}"
+
+    def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
+        table, sets = self.table, self._sets
+        messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
+        return self.socket.commit(messages, whole=self._is_feature_table)
+
+    def _replace(self, text: str, elements: Elements) -> None:
+        epoch, self._epoch = self.socket.epoch(), None
+        kerneloptions.check(self._adapted(text), self.socket.options.missing)
+        families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
+        # The old tables are deleted and the new ones created in one transaction, so the firewall is never
+        # absent.
+        clear = nfttool.deletion(self.table, families)
+        if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
+            clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
+        clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
+        learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
+        self._load(clear, text, elements | self._declared_in(text, learned))
+        self._note_loaded(text, elements, epoch)
+
+    def _change_form(self, text: str, elements: Elements) -> None:
+        """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place."""
+        epoch, self._epoch = self._epoch, None
+        kerneloptions.check(self._adapted(text), self.socket.options.missing)
+        filled = {PREFIX + element.set for element in self.elements}
+        clear = nftforms.clearing(self.table, self._objects, text + self.extension, filled)
+        self._load(clear, text, elements | self._declared_in(text, self._unrestored))
+        self._note_loaded(text, elements, epoch)
+
+    def _restore_learned(self) -> None:
+        """Add the initial elements to reloaded tables. Those without a set wait for the change of form."""
+        learned = self.initial_elements(lambda _: {})
+        declared = self._declared_in(self._text, learned)
+        self._unrestored = {element: data for element, data in learned.items() if element not in declared}
+        self._commit({}, declared)
+
+    def _declared_in(self, text: str, elements: Elements) -> Elements:
+        """Leave out the elements of the sets that this form of the tables lacks."""
+        if not (self.forms and elements):
+            return elements
+        declared = {each.name for each in nftforms.declared(text) if each.kind != "chain"}
+        return {element: data for element, data in elements.items() if PREFIX + element.set in declared}
+
+    def _note_loaded(self, text: str, elements: Elements, epoch: int | None) -> None:
+        self._text, self.elements, self.foreign, self._unrestored = "", {}, set(), {}
+        self._emptied.clear()
+        if created := self._families():
+            self._rewrite_wrong_sets(elements)
+            self._seal(text, created)
+        self._text, self.elements, self._sizes, self._epoch = text, elements, _sizes(elements), epoch
+
+    def _seal(self, text: str, families: list[str]) -> None:
+        """Seal the rules that were just written, by a transaction that also deleted the former seal.
+
+        Raises KernelError if another program has flushed the tables since, or loaded a saved copy of them.
+        """
+        handles = self._handles
+        listing, found = self._listing(families)
+        if found or not families:
+            self._handles = handles  # ``current`` has yet to notice new ones
+            raise self._changed_by_another()
+        name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}{self._parts}"
+        self.socket.run(f"add chain {families[0]} {self.table} {name}\n")
+        self._objects.append(nftforms.Object("chain", families[0], name))
+
+    def _extension_script(self) -> str:
+        family = self._declared.findall(self.extension)[0]
+        return f"{self.extension}add chain {family} {self.table} {_EXTENDED}{_hash(self.extension)}\n"
+
+    def _adapted(self, text: str) -> str:
+        """Return a ruleset text without the dispensable statements that this kernel is known to lack."""
+        return kerneloptions.without(text, self.socket.options.missing)
+
+    def _load(self, clear: str, text: str, elements: Elements) -> None:
+        """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
+        extension = self._extension_script() if text and self.extension else ""
+        self._tables = None
+        holding = self._holding(text, _sizes(elements))
+        needed, parts = self._pruned(text, holding)
+        try:
+            self.socket.run(clear + script(needed, elements, self.table, self._sets) + extension)
+        except KernelError as error:
+            if not self.socket.options.explain(error, text):
+                raise
+            kerneloptions.check(self._adapted(text), self.socket.options.missing)
+            self._load(clear, text, elements)
+        else:
+            self._parts, self._pruned_for = parts, holding
+
+    def _rewrite_wrong_sets(self, elements: Elements) -> None:
+        """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""
+        wrong = {element.set for element, _ in self.read_elements().items() ^ elements.items()}
+        if not wrong:
+            return
+        log.info("nft stored other set elements than it was given", table=self.table, sets=sorted(wrong))
+        right = {element: data for element, data in elements.items() if element.set in wrong}
+        flushes = [nftelements.flush(self.table, name, self._sets) for name in wrong]
+        messages = [*flushes, *nftelements.put(self.table, right, self._sets)]
+        if refused := self.socket.commit(messages, whole=True):
+            what = f"the set elements that nft loaded into the table {self.table} could not be corrected"
+            raise KernelError(what, errno=refused[0].errno, words=refused[0].words)
+
+    def _former_tables(self, elements: Elements) -> list[tuple[str, str]]:
+        """Return the name and family of each table that this cluster created under another VXLAN port.
+
+        Table names contain the port, so such tables look like another cluster's. Their rules would go on
+        forwarding published ports and enforcing policies that have changed since. They are recognised by
+        listing one of our bridges, which are named in ``elements``.
+        """
+        if self._is_feature_table:
+            return []
+        tables = self.socket.tables()
+        others = {name for name, family in tables if family == "inet" and _ANOTHERS.match(name)} - {
+            self.table
+        }
+        former = {name for name in others if any(of in elements for of in self._read(name, ["bridges"]))}
+        return [(name, family) for name, family in tables if name.partition("_")[0] in former]
+
+    def _learned_to_keep(self) -> Elements:
+        """Return the set elements that rules added at run time and that must survive replacing the tables."""
+        kept: Elements = {}
+        for name, spec in self._sets.items():
+            if self._is_feature_table and spec.learned and not spec.initial:
+                found = [each for each in self.learned(name).items() if fits(spec, each[0].key, each[1])]
+                kept.update(found[: spec.size or None])
+        return kept
+
+    def ports_of_other_clusters(self) -> list[ForeignPort]:
+        """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
+        found: list[ForeignPort] = []
+        inet = {name for name, family in self.socket.tables() if family == "inet"}
+        for table in sorted(filter(_ANOTHERS.match, inet - {self.table})):
+            found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
+            for name, family in _PUBLISHED:
+                for of in self._read(table, [name]):
+                    *address, protocol, port = key_fields(of)
+                    at = address[0] if address else None
+                    found.append(ForeignPort(table, protocol[0], (family,), at, int.from_bytes(port, "big")))
+        return found
+
+    def _families(self) -> list[str]:
+        found = [family for name, family in self.socket.tables() if name == self.table]
+        return sorted(found, key=lambda family: (family != "inet", family))
+
+    def _listing(self, families: list[str]) -> tuple[str, tuple[str, ...] | None]:
+        """Return a hash of nft's current listing of our tables, and the hashes stored at their creation.
+
+        The stored hashes are in the name of an empty chain. They are of the ruleset text, of the original
+        listing and of the loaded parts. If that chain is missing, None is returned in their place.
+        """
+        seal: tuple[str, ...] | None = None
+        kept: list[Any] = []
+        self._handles, self._extended, self._objects = [], "", []
+        for family in families:
+            output = self.socket.listing(family, self.table)
+            try:
+                items = nfttool.listed(output)
+            except ValueError:
+                return _hash(output), None  # unparsable, so these are not the tables that we created
+            for item in items:
+                ((kind, value),) = item.items()
+                self._handles += [value["handle"]] if kind == "table" else []
+                if kind in nftforms.KINDS:
+                    self._objects.append(nftforms.Object(kind, family, value["name"]))
+                if kind == "chain" and value["name"].startswith(_EXTENDED):
+                    self._extended = value["name"]
+                match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
+                if match and seal is None:
+                    seal = match.groups()
+                elif kind != "metainfo":
+                    kept.append((kind, {key: value[key] for key in value if key not in _VARYING}))
+        return _hash(json.dumps(kept, sort_keys=True)), seal
+
+    def _read(self, table: str, sets: Sequence[str]) -> Elements:
+        found: Elements = {}
+        for name in sets:
+            chunks = self._dump(table, name)
+            if self._sets[name].has_boundaries:
+                found.update(nftelements.parse_boundaries(name, chunks))
+            else:
+                found.update(each for chunk in chunks for each in nftelements.parse(name, chunk))
+        return found
+
+    def _dump(self, table: str, name: str) -> list[bytes]:
+        """Dump an nftables set, or return [] if it is missing.
+
+        Earlier versions did not put PREFIX before set names, so the name is also tried without it.
+        """
+        for prefix in (PREFIX, ""):
+            request = nftelements.dump_request(self._sets[name].family, table, prefix + name)
+            if chunks := self.socket.dump(request, {errno.ENOENT}):
+                return chunks
+        return []
+
+
+def _sizes(elements: Iterable[Element]) -> Counter[str]:
+    return Counter(element.set for element in elements)
+
+
+def _hash(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()

@@ -1,0 +1,185 @@
+"""Packs and parses the elements of nf_tables sets and maps.
+
+A batch is one transaction, which increments the ruleset's generation. Layouts: linux/netfilter/nf_tables.h,
+linux/netfilter/nfnetlink.h.
+"""
+
+import itertools
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+
+from meshd.core.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
+from meshd.core.plan.rulesets import Expiring
+from meshd.system.kernel.netlink import frames
+
+NFT_ELEMENTS_A_MESSAGE = 500
+_LIST_BYTES = 65_000  # the most bytes of set elements per message, because an attribute's length has 16 bits
+# The most bytes that a set element needs in addition to its key: attribute headers, and up to 64 bytes of map
+# data.
+_ELEMENT_BYTES = 96
+
+SUBSYSTEM = 10  # NFNL_SUBSYS_NFTABLES
+NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END = 0x10, 0x11
+NFNL_BATCH_GENID = 1
+NFT_MSG_NEWSETELEM, NFT_MSG_GETSETELEM, NFT_MSG_DELSETELEM = 12, 13, 14
+NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
+NFTA_LIST_ELEM = 1
+NFTA_SET_ELEM_KEY, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_EXPIRATION = 1, 2, 5
+NFTA_SET_ELEM_FLAGS, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY_END = 3, 7, 10
+NFT_SET_ELEM_INTERVAL_END = (1).to_bytes(4, "big")
+NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS = 2, 2
+NFTA_DATA_VALUE = 1
+FAMILIES = {"inet": 1, "ip": 2, "arp": 3, "netdev": 5, "bridge": 7, "ip6": 10}
+FAMILY_NAMES = {number: name for name, number in FAMILIES.items()}
+
+NFGENMSG = struct.Struct(">BxH")  # starts every nfnetlink message: family, version, resource id
+BODY_BYTES = frames.HEADER_BYTES + NFGENMSG.size
+END = frames.request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # closes and commits a batch
+
+
+def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
+    """Pack an nf_tables request for one nftables family, or for all families if ``family`` is ""."""
+    return frames.request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
+
+
+def begin(generation: int | None = None) -> bytes:
+    """Pack the message that opens a batch.
+
+    ``generation`` is a value of the kernel's counter of nftables transactions. If it is given and the counter
+    has moved on, the batch fails with ERESTART.
+    """
+    meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
+    return frames.request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)
+
+
+def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
+    """Pack the messages that add elements to nftables sets, or keys and their values to nftables maps."""
+    return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
+
+
+def put_expiring(
+    table: str, elements: Mapping[Element, Expiring], sets: Mapping[str, SetSpec]
+) -> list[bytes]:
+    """Pack the messages that add elements with a remaining lifetime to sets or maps that have a timeout."""
+    left_ms = {of: round(each.left_s * 1000) for of, each in elements.items()}
+    data = {of: each.data for of, each in elements.items()}
+    return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
+
+
+def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
+    """Pack the messages that delete elements from nftables sets and maps."""
+    return _messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
+
+
+def flush(table: str, name: str, sets: Mapping[str, SetSpec] = SETS) -> bytes:
+    """Pack the message that deletes all elements of an nftables set or map."""
+    return request(NFT_MSG_DELSETELEM, sets[name].family, _where(table, PREFIX + name))
+
+
+def dump_request(family: str, table: str, name: str) -> bytes:
+    """Pack the dump request for the set that the kernel knows as ``name``."""
+    return request(NFT_MSG_GETSETELEM, family, _where(table, name))
+
+
+def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
+    """Yield (element, data) pairs from one buffer of a set's dump."""
+    for element, fields in _parse(name, chunk):
+        yield element, _value(fields.get(NFTA_SET_ELEM_DATA, b""))
+
+
+def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Element, bytes]]:
+    """Yield (element, data) pairs from the whole dump of a set that ``has_boundaries``."""
+    boundaries = sorted(
+        (
+            of.key,
+            fields.get(NFTA_SET_ELEM_FLAGS) != NFT_SET_ELEM_INTERVAL_END,
+            fields.get(NFTA_SET_ELEM_DATA, b""),
+        )
+        for chunk in chunks
+        for of, fields in _parse(name, chunk)
+    )
+    for (first, starts, data), after in itertools.zip_longest(boundaries, boundaries[1:]):
+        if starts:
+            end = int.from_bytes(after[0]) if after else 1 << 8 * len(first)
+            yield Element(name, first + (end - 1).to_bytes(len(first))), _value(data)
+
+
+def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
+    """Yield each element in one buffer of a set's dump, with its counter and remaining lifetime."""
+    for element, fields in _parse(name, chunk):
+        counter = _value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
+        packets = int.from_bytes(_value(counter, NFTA_COUNTER_PACKETS), "big")
+        yield element, Usage(packets, _left_s(fields))
+
+
+def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, Expiring]]:
+    """Yield each element in one buffer of a map's dump, with its data and remaining lifetime."""
+    for element, fields in _parse(name, chunk):
+        yield element, Expiring(_value(fields.get(NFTA_SET_ELEM_DATA, b"")), _left_s(fields))
+
+
+def _left_s(fields: Mapping[int, bytes]) -> float:
+    return int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
+
+
+def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
+    for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
+        for fields in map(frames.attributes, frames.array(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
+            key = _value(fields.get(NFTA_SET_ELEM_KEY, b""))
+            if NFTA_SET_ELEM_KEY_END in fields:
+                key += _value(fields[NFTA_SET_ELEM_KEY_END])
+            yield Element(name, key), fields
+
+
+def _messages(
+    kind: int,
+    flags: int,
+    table: str,
+    elements: Mapping[Element, bytes],
+    sets: Mapping[str, SetSpec],
+    left_ms: Mapping[Element, int] | None = None,
+) -> list[bytes]:
+    messages = []
+    for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
+        spec, keys = sets[name], list(group)
+        count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
+        for start in range(0, len(keys), count):
+            packed = b"".join(
+                _boundaries(of.key, elements[of])
+                if spec.has_boundaries
+                else _element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
+                for of in keys[start : start + count]
+            )
+            body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
+            messages.append(request(kind, spec.family, body, flags))
+    return messages
+
+
+def _where(table: str, name: str) -> bytes:
+    return frames.string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.string(NFTA_SET_ELEM_LIST_SET, name)
+
+
+def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes:
+    first = len(key) // 2 if interval else len(key)
+    packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, key[:first]))
+    if interval:
+        packed += frames.nested(NFTA_SET_ELEM_KEY_END, frames.attribute(NFTA_DATA_VALUE, key[first:]))
+    if data:
+        packed += frames.nested(NFTA_SET_ELEM_DATA, frames.attribute(NFTA_DATA_VALUE, data))
+    if left_ms:
+        packed += frames.attribute(NFTA_SET_ELEM_EXPIRATION, left_ms.to_bytes(8, "big"))
+    return frames.nested(NFTA_LIST_ELEM, packed)
+
+
+def _boundaries(key: bytes, data: bytes) -> bytes:
+    size = len(key) // 2
+    start, end = _element(key[:size], data, interval=False), int.from_bytes(key[size:]) + 1
+    if end >> 8 * size:  # the range includes the highest key
+        return start
+    packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, end.to_bytes(size)))
+    flags = frames.attribute(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END)
+    return start + frames.nested(NFTA_LIST_ELEM, packed + flags)
+
+
+def _value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:
+    return frames.attributes(nested).get(kind, b"")

@@ -1,0 +1,152 @@
+"""The daemon's connection to nf_tables, which notices when another program has changed the ruleset.
+
+The kernel counts nftables transactions in a number called the generation. This connection predicts the
+generation after each of meshd's transactions, so any other value means that another program has committed a
+change.
+"""
+
+import contextlib
+import errno
+import json
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
+
+from meshd.config import NETLINK_BATCH_BYTES
+from meshd.errors import KernelError
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import nftelements, nfttool
+from meshd.system.kernel.firewall.nftelements import SUBSYSTEM
+from meshd.system.kernel.firewall.nftoptions import NftOptions
+from meshd.system.kernel.netlink import frames, netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
+
+NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 16
+NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
+
+_NO_NF_TABLES = (errno.EINVAL, errno.EOPNOTSUPP)
+
+
+class NftSocket:
+    """The connection that all of meshd's tables share. Methods block; use one thread at a time."""
+
+    def __init__(self, own_events: OwnEvents) -> None:
+        self._own_events = own_events
+        self.options = NftOptions(own_events)
+        self._netlink: netlink.Netlink | None = None
+        # The value that we expect the kernel's nftables transaction counter to have. Any other value means
+        # that another program made a change.
+        self._expected: int | None = None
+        self._epoch = 0
+
+    def close(self) -> None:
+        """Close the socket."""
+        if self._netlink is not None:
+            self._netlink.close()
+
+    def epoch(self) -> int:
+        """Return a number that stays the same until another program may have changed the ruleset.
+
+        It also changes when the kernel gains an option, so that tables without that option are replaced.
+        """
+        generation = self.generation()
+        if self.options.refresh() or generation is None or generation != self._expected:
+            self._expected = generation
+            self._epoch += 1
+        return self._epoch
+
+    def foreign_generation(self) -> int | None:
+        """Like ``generation``, but the transactions of this connection leave the number unchanged."""
+        epoch = self.epoch()
+        return None if self._expected is None else epoch
+
+    def generation(self) -> int | None:
+        """Return the kernel's counter of nftables transactions, or None if the kernel has no nftables."""
+        link = self.link()
+        if link is None:
+            return None
+        (answer,) = link.get([nftelements.request(NFT_MSG_GETGEN)])
+        if isinstance(answer, KernelError):
+            return None
+        return int.from_bytes(frames.attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big")
+
+    def commit(self, messages: Sequence[bytes], *, whole: bool = False) -> list[KernelError]:
+        """Send messages as an nftables transaction, and return any errors.
+
+        Messages that exceed NETLINK_BATCH_BYTES are split into several transactions, unless ``whole`` is set.
+
+        A single transaction carries the value that we expect the kernel's transaction counter to have, so its
+        success shows that no other program has changed the ruleset. If the kernel rejects that value, the
+        transaction is sent again without it.
+        """
+        link = self.link()
+        if link is None or not messages:
+            return []
+        known, self._expected = self._expected, None
+        whole = whole or sum(map(len, messages)) <= NETLINK_BATCH_BYTES
+        if known is not None and whole:
+            refused = link.atomically(messages, nftelements.begin(known), nftelements.END, whole=True)
+            if not refused:
+                self._expected = _next_generation(known)
+            if not any(error.errno == errno.ERESTART for error in refused):
+                return refused
+        return link.atomically(messages, nftelements.begin(), nftelements.END, whole=whole)
+
+    def run(self, script: str) -> None:
+        """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
+        known, self._expected = self._expected, None
+        nfttool.run(self._own_events, ["-f", "-"], script)
+        if known is not None:
+            self._expected = _next_generation(known)
+
+    def listing(self, family: str, table: str) -> str:
+        """Return nft's JSON listing of a table, without elements and counters. Raises KernelError."""
+        if family == "bridge":
+            # For `list table`, nft 1.0.6 reads all set elements even if it prints none. With many tracked
+            # connections that takes seconds.
+            with contextlib.suppress(KernelError, ValueError):
+                items = nfttool.listed(
+                    nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "ruleset", family])
+                )
+                return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
+        return nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "table", family, table])
+
+    def tables(self) -> list[tuple[str, str]]:
+        """Return the name and family of every table. Raises KernelError."""
+        chunks = self.dump(nftelements.request(NFT_MSG_GETTABLE), _NO_NF_TABLES)
+        return [
+            (frames.text(attrs.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
+            for (family, _), attrs in frames.parse(
+                chunks, SUBSYSTEM << 8 | NFT_MSG_NEWTABLE, nftelements.NFGENMSG
+            )
+        ]
+
+    def dump(self, request: bytes, absent: Container[int]) -> list[bytes]:
+        """Send a dump request, and return the received buffers. Raises KernelError.
+
+        Return [] if the kernel answers with an errno that is in ``absent``.
+        """
+        link = self.link()
+        return [] if link is None else netlink.dump_unless(link, request, absent)
+
+    def link(self) -> netlink.Netlink | None:
+        """Return the nfnetlink socket, opening it on first use, or None if the kernel has no nfnetlink."""
+        if self._netlink is None:
+            try:
+                self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
+            except OSError as error:
+                if error.errno != errno.EPROTONOSUPPORT:
+                    raise failures.with_context("nftables", error) from None
+            else:
+                self._own_events.port(self._netlink.port_id)
+        return self._netlink
+
+
+def _next_generation(generation: int) -> int:
+    """Return the next value of the kernel's nftables transaction counter, which skips 0 when it wraps."""
+    return (generation + 1) % (1 << 32) or 1
+
+
+def _table_of(item: Mapping[str, Any]) -> str | None:
+    """Return the name of the table that an item of nft's JSON listing is, or belongs to."""
+    ((kind, value),) = item.items()
+    return value.get("name" if kind == "table" else "table")  # type: ignore[no-any-return]

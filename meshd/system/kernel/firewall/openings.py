@@ -1,0 +1,198 @@
+"""Keeps meshd's accept rules (plan/host/openings.py) in other programs' nftables chains. All calls block.
+
+Other programs' rules are never changed. A program can lock its table with the flag ``owner``, as firewalld
+does since 2.2, and meshd never writes iptables-legacy. blockers.py reports such firewalls to the operator.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import Any, Literal, NamedTuple
+
+from meshd.core.plan.changes.kinds import NFT, Named
+from meshd.core.plan.host import openings
+from meshd.core.plan.host.openings import Addition, Hook
+from meshd.core.plan.objects import Chain, ClosedChain, Finding
+from meshd.errors import KernelError
+from meshd.system.kernel import interfaces
+from meshd.system.kernel.firewall import blockers, foreign, nfttool
+from meshd.system.kernel.netlink.own_events import OwnEvents
+
+WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
+WHY_MISPLACED = "they are not directly before the chain's default drop"
+WHY_NEEDLESS = "that chain drops nothing without these rules, or open_forward is off"
+
+
+class Edit(NamedTuple):
+    """A change that meshd has made to its rules in a forward chain."""
+
+    chain: Chain
+    kind: Literal["added", "removed", "restored"]
+
+
+class _Difference(NamedTuple):
+    """meshd's rules for one base chain, as they are and as they should be."""
+
+    chain: Chain
+    have: dict[int, Addition]  # by handle
+    want: list[Addition]
+
+    @property
+    def is_settled(self) -> bool:
+        by_chain = attrgetter("chain")
+        return sorted(self.have.values(), key=by_chain) == sorted(self.want, key=by_chain)
+
+
+def named(chain: Chain) -> Named:
+    """Return the display name of meshd's rules in a forward chain."""
+    # Earlier versions recognise these rules in another host's trace evidence by the word "accepts".
+    return NFT, f"accepts for our bridges in chain {chain}"
+
+
+class Openings:
+    """Manages one cluster's rules in the other firewalls of a namespace. Use one thread at a time.
+
+    ``generation`` returns a number that changes with the other firewalls. ``table`` is the name of the
+    cluster's own nftables tables.
+    """
+
+    def __init__(self, own_events: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
+        self._own_events = own_events
+        self._generation = generation
+        self._table = table
+        self._firewalls = foreign.Firewalls(own_events, None)
+        self._wanted: dict[Hook, bool] = {}
+        self.relay_device = ""  # the name of the tunnel, while this host relays for others
+        self._more_marks: Sequence[tuple[int, int]] = ()
+        self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
+        # For each hook, why chains still drop meshd's packets, as of the last pass.
+        self.blocked: dict[Hook, dict[Chain, KernelError]] = {"forward": {}, "input": {}}
+
+    def firewalls(self) -> foreign.Firewalls:
+        """Return the other firewalls' rules, which are read again only after a change. Raises KernelError."""
+        if (generation := self._generation()) != self._firewalls.generation:
+            self._firewalls = foreign.Firewalls(self._own_events, generation)
+        return self._firewalls
+
+    def ensure(self, hook: Hook, *, wanted: bool) -> list[Edit]:
+        """Add, move or remove the rules on one hook, and update ``blocked``.
+
+        Raises KernelError if the firewalls cannot be read.
+        """
+        self._wanted[hook] = wanted
+        firewalls, refused = self.firewalls(), dict[Chain, KernelError]()
+        differences = list(self._differences(firewalls, hook, refused))
+        pending = [each for each in differences if not each.is_settled]
+        if pending and self._generation() != firewalls.generation:
+            # A table that was reloaded meanwhile uses the same handles for other rules. Read it once more.
+            differences = list(self._differences(self.firewalls(), hook, refused))
+            pending = [each for each in differences if not each.is_settled]
+        done = []
+        for each in pending:
+            try:
+                self._write(hook, each)
+                done.append(each)
+            except KernelError as error:
+                refused[each.chain] = error
+        if hook == "input":
+            self.blocked[hook] = blockers.of_queries(self.firewalls(), refused)
+        if hook != "forward":  # services/ports reports the output chains that stay closed
+            return []
+        self.blocked[hook] = refused | blockers.of_forwarding(firewalls) if wanted else {}
+        edits = [Edit(each.chain, kind) for each in done if (kind := self._kind(each))]
+        self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
+        return edits
+
+    def accept_marks(self, more_marks: Sequence[tuple[int, int]]) -> None:
+        """Also accept outgoing packets with these masks and values of the mark. Raises KernelError."""
+        self._more_marks = more_marks
+        self.ensure("output", wanted=self._wanted.get("output", False))
+
+    def repair_queries(self) -> None:
+        """Repeat the latest call of ``ensure`` for the input hook, if there was one. Raises KernelError."""
+        if "input" in self._wanted:
+            self.ensure("input", wanted=self._wanted["input"])
+
+    def unfiltered_bridges(self) -> set[str]:
+        """Return the internal networks' bridges that Docker isolates only for IPv4. Raises KernelError."""
+        isolated: dict[str, set[str]] = {"ip": set(), "ip6": set(), "inet": set()}
+        for table, (base, *_) in self.firewalls().on("forward").items():
+            isolated[base["family"]] |= openings.docker_internal(table.chains)
+        return isolated["ip"] - isolated["ip6"]
+
+    def findings(self) -> tuple[list[Finding], list[Finding]]:
+        """Return two lists for ``meshctl diff``: the missing and the unwanted rules in forward chains.
+
+        Raises KernelError.
+        """
+        firewalls, blocked = self.firewalls(), dict[Chain, KernelError]()
+        missing, stale = list[Finding](), list[Finding]()
+        for each in self._differences(firewalls, "forward", blocked):
+            if each.want and not each.is_settled:
+                why, refused = (
+                    WHY_MISPLACED if each.have else WHY_SHUT,
+                    self.blocked["forward"].get(each.chain),
+                )
+                why, remedy = (f"{why}; {refused.what}", refused.remedy) if refused else (why, "")
+                missing.append(ClosedChain(*named(each.chain), why, remedy, each.chain.family))
+            elif not each.is_settled:
+                stale.append(Finding(*named(each.chain), WHY_NEEDLESS))
+        if self._wanted.get("forward"):
+            blocked |= blockers.of_forwarding(firewalls)
+        for chain, error in blocked.items():
+            missing.append(ClosedChain(*named(chain), error.what, error.remedy, chain.family))
+        return missing, stale
+
+    def _kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
+        """Name the change that settled a difference. Rules that only moved are not worth a report."""
+        if not each.want:
+            return "removed"
+        return "" if each.have else "restored" if each.chain in self._opened else "added"
+
+    def _differences(
+        self, firewalls: foreign.Firewalls, hook: Hook, refused: dict[Chain, KernelError]
+    ) -> Iterator[_Difference]:
+        """Compare each base chain on a hook with its plan. Chains that have no plan go into ``refused``."""
+        devices = [*interfaces.names().values()]
+        for table, bases in firewalls.on(hook).items():
+            if table.is_owned:
+                continue
+            have, found = openings.present(table.chains, openings.comment(hook, self._table)), []
+            for base in bases:
+                wanted = self._wanted.get(hook)
+                plan = (
+                    openings.plan(base, table.chains, devices, self.relay_device, self._more_marks)
+                    if wanted
+                    else None
+                )
+                if plan is not None and plan.shared:
+                    refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
+                want = plan.additions if plan is not None else []
+                chains = {base["name"], *(each.chain for each in want)}
+                own = {handle: have.pop(handle) for handle, each in [*have.items()] if each.chain in chains}
+                found.append(_Difference(foreign.chain_of(base), own, want))
+            # Rules in any other chain, such as DOCKER-USER, are removed along with the first chain's change.
+            found[0].have.update(have)
+            yield from found
+
+    def _write(self, hook: Hook, each: _Difference) -> None:
+        """Replace meshd's rules for one base chain, in one transaction. Raises KernelError."""
+        table = {"family": each.chain.family, "table": each.chain.table}
+        commands: list[dict[str, Any]] = [
+            {"delete": {"rule": {**table, "chain": old.chain, "handle": handle}}}
+            for handle, old in each.have.items()
+        ]
+        for new in each.want:
+            *matches, verdict = new.parts
+            rule = {
+                **table,
+                "chain": new.chain,
+                "comment": openings.comment(hook, self._table),
+                "expr": [*matches, {"counter": None}, verdict],
+            }
+            at_end = new.before is None
+            commands.append(
+                {"add": {"rule": rule}} if at_end else {"insert": {"rule": rule | {"handle": new.before}}}
+            )
+        script = json.dumps({"nftables": commands})
+        nfttool.run(self._own_events, ["-j", "-f", "-"], script, about=f"chain {each.chain} was not changed")

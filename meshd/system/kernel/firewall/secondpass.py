@@ -1,0 +1,66 @@
+"""The tc filters that send a VXLAN device's marked frames through its bridge again. plan/clamp.py says why.
+
+The egress filter redirects a frame to the device's own ingress, which is the only redirection that drops the
+frame's route as well as its conntrack entry. The ingress filter then hands the frame to the bridge. Both are
+inert without the nftables rules that set the mark. Layout: linux/tc_act/tc_mirred.h.
+"""
+
+import struct
+from collections.abc import Iterable, Sequence, Set
+
+from meshd.core.plan import names
+from meshd.core.plan.barrier import Hook, Slot, match_mark
+from meshd.core.plan.claims import SECOND_PASS_PREFERENCE
+from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
+from meshd.core.plan.marks import SECOND_PASS
+from meshd.errors import KernelError
+from meshd.model import NetworkId
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import tcfilters
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.netlink import Netlink
+
+TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
+TC_ACT_STOLEN = 4
+_REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
+_MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
+
+_IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS)
+
+
+def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
+    """Give the ``wanted`` networks the filters, and delete those of the rest of ``ours``. Raises KernelError.
+
+    A network without devices is skipped.
+    """
+    added, deleted = [], []
+    for network in {*wanted, *ours}:
+        name = names.vxlan(network)
+        if not (device := link.index_of(name)):
+            continue
+        ingress, egress = Slot(name, "ingress", 1), Slot(name, "egress", 1)
+        if network not in wanted:
+            deleted += [
+                tcfilters.deletion(slot, device, SECOND_PASS_PREFERENCE) for slot in (egress, ingress)
+            ]
+        elif bridge := link.index_of(names.bridge(network)):
+            _check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]), CLSACT)
+            added += [_filter(ingress, device, "egress", bridge), _filter(egress, device, "ingress", device)]
+    link.transact(deleted)  # most devices never had the filters
+    answers = link.transact(added)
+    no_classifier = any(each and "classifier" in each.words for each in answers)
+    _check("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
+
+
+def _check(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
+    if isinstance(error := tcfilters.explained(failures.first_error(answers), option), MissingOptionError):
+        raise error
+    failures.check(what, answers)
+
+
+def _filter(slot: Slot, device: int, hook: Hook, target: int) -> bytes:
+    """Pack a request for the filter that redirects marked frames to a hook of the device ``target``."""
+    parameters = frames.attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
+    action = frames.string(TCA_ACT_KIND, "mirred") + frames.nested(TCA_ACT_OPTIONS, parameters)
+    actions = frames.nested(TCA_BPF_ACT, frames.nested(1, action))
+    return tcfilters.addition(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)

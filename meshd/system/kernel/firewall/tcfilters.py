@@ -1,0 +1,129 @@
+"""Reads and writes meshd's tc filters, which are classic BPF programs on a clsact qdisc (tc-bpf(8)).
+
+Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import Iterable, Mapping
+
+from meshd.core.plan.barrier import INSTRUCTION, PASS, Hook, Slot
+from meshd.core.plan.claims import BARRIER_PREFERENCE
+from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
+from meshd.errors import KernelError
+from meshd.system.kernel.netlink import frames
+from meshd.system.kernel.netlink.netlink import Netlink
+
+RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
+RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
+TCA_KIND, TCA_OPTIONS = 1, 2
+TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
+ACT_DIRECT, SKIP_HW, ETH_P_ALL = 1, 1, 3
+CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
+
+_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
+_PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
+_GONE = (errno.ENOENT, errno.ENODEV)
+_UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
+
+
+def deleted_from(kind: int, message: bytes) -> int:
+    """Return the ifindex of the device from which an event says that a filter was deleted, or 0.
+
+    ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
+    """
+    _, index, handle, _, info = _TCMSG.unpack_from(message)
+    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, BARRIER_PREFERENCE)
+    return int(index) if ours else 0
+
+
+def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
+    """Return the programs of meshd's filters on ``devices``, which maps names to ifindexes.
+
+    Raises KernelError.
+    """
+    qdiscs = link.dump(frames.request(RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
+    with_clsact = {
+        head[1]
+        for head, found in frames.parse(qdiscs, RTM_NEWQDISC, _TCMSG)
+        if frames.text(found.get(TCA_KIND)) == "clsact"
+    }
+    filters = {}
+    for name, index in devices.items():
+        for hook, parent in _PARENTS.items() if index in with_clsact else ():
+            which = _TCMSG.pack(0, index, 0, parent, _info(BARRIER_PREFERENCE))
+            asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
+            for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, _TCMSG):
+                program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
+                if program and frames.text(found.get(TCA_KIND)) == "bpf":
+                    filters[Slot(name, hook, head[2])] = program
+    return filters
+
+
+def put(link: Netlink, filters: Mapping[Slot, bytes], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+    """Add or atomically replace filters, and return the kernel's refusals. Raises KernelError."""
+    devices = [*{slot.device for slot in filters}]
+    # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
+    errors = dict(zip(devices, link.transact([clsact(index[name]) for name in devices]), strict=True))
+    outcome = {slot: explained(errors[slot.device], CLSACT) for slot in filters}
+    ready = [slot for slot, error in outcome.items() if error is None]
+    answers = link.transact([addition(slot, index[slot.device], filters[slot]) for slot in ready])
+    outcome.update(zip(ready, (explained(each, CLS_BPF) for each in answers), strict=True))
+    return {slot: error for slot, error in outcome.items() if error is not None}
+
+
+def explained(error: KernelError | None, option: Option) -> KernelError | None:
+    """Name the missing option if the kernel does not know the kind of a new qdisc, filter or action."""
+    return MissingOptionError([option]) if error and error.errno in _UNKNOWN_KIND else error
+
+
+def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+    """Delete filters, and return the kernel's refusals. Raises KernelError.
+
+    The qdisc stays, because other programs may use it too, and it costs nothing without filters.
+    """
+    # Linux 6.1 refuses to delete a filter whose program is too large for the event that reports it.
+    link.transact([addition(slot, index[slot.device], PASS) for slot in slots])
+    asked = [deletion(slot, index[slot.device]) for slot in slots]
+    answers = zip(slots, link.transact(asked), strict=True)
+    return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}
+
+
+def delete_qdiscs(link: Netlink, indices: Iterable[int]) -> None:
+    """Delete the clsact qdiscs that these devices have, with all filters. Raises KernelError."""
+    link.transact([frames.request(RTM_DELQDISC, frames.ACK, _qdisc(index)) for index in indices])
+
+
+def clsact(index: int) -> bytes:
+    """Pack a request that adds a clsact qdisc. It succeeds if the device already has one."""
+    return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, _qdisc(index))
+
+
+def _qdisc(index: int) -> bytes:
+    return _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
+
+
+def _info(preference: int) -> int:
+    return preference << 16 | socket.htons(ETH_P_ALL)
+
+
+def _head(slot: Slot, index: int, preference: int) -> bytes:
+    head = _TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _info(preference))
+    return head + frames.string(TCA_KIND, "bpf")
+
+
+def deletion(slot: Slot, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
+    """Pack a request that deletes a filter."""
+    return frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index, preference))
+
+
+def addition(
+    slot: Slot, index: int, program: bytes, preference: int = BARRIER_PREFERENCE, actions: bytes = b""
+) -> bytes:
+    """Pack a request that adds or replaces a filter. Without ``actions``, the program returns the verdict."""
+    options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
+    options += frames.attribute(TCA_BPF_OPS, program)
+    options += (actions or frames.u32(TCA_BPF_FLAGS, ACT_DIRECT)) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
+    body = _head(slot, index, preference) + frames.nested(TCA_OPTIONS, options)
+    return frames.request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)

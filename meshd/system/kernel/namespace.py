@@ -1,0 +1,314 @@
+"""The daemon's interface to the kernel state of one network namespace.
+
+All methods block (deleting a device takes 20-40 ms), so a single worker thread calls them. The sockets stay
+in the namespace in which the object was created.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from functools import cached_property
+from typing import TYPE_CHECKING, Self
+
+import msgspec
+
+from meshd.config import VXLAN_PORT
+from meshd.core.plan import names
+from meshd.core.plan.changes.ops import Op
+from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConnection
+from meshd.core.plan.elements import Elements
+from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.host.ownaddress import AddressCriteria
+from meshd.core.plan.objects import Dump, Kernel, Link, PeerDevice, Route
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state import kubeservices
+from meshd.model import NetworkId
+from meshd.system.kernel import actual, failures
+from meshd.system.kernel.apply import Applier, Failures
+from meshd.system.kernel.devices import peer_device, supported, vxlans
+from meshd.system.kernel.devices.bridging import Bridging
+from meshd.system.kernel.devices.containers import ContainerDevices
+from meshd.system.kernel.devices.lan import Lan
+from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.devices.vxlans import ForeignVxlan
+from meshd.system.kernel.firewall import nfttool, secondpass
+from meshd.system.kernel.firewall.barrier import Barrier
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.firewall.nameserver import NameServerAccess
+from meshd.system.kernel.firewall.nft import Firewall, ForeignPort
+from meshd.system.kernel.firewall.openings import Openings
+from meshd.system.kernel.firewall.packetwatch import PacketWatch
+from meshd.system.kernel.firewall.rulesets import RulesetTables
+from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
+from meshd.system.kernel.host.transit import Transit
+from meshd.system.kernel.host.underlay import HostRoute, Underlay
+from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink.own_events import OwnEvents
+from meshd.system.kernel.netlink.watch import Watch
+from meshd.system.kernel.rows import addresses, subnetroutes
+from meshd.system.kernel.rows.prefetch import Prefetch
+from meshd.system.kernel.rows.routing import Routing
+from meshd.system.kernel.rows.tunnelroutes import TunnelRoutes
+from meshd.system.kernel.wireguard.tunnel import Wireguard
+
+if TYPE_CHECKING:
+    from meshd.system.kernel.host.lanaddresses import LanAddresses
+
+
+class Namespace:
+    """Reads and changes the kernel objects of one cluster in the current network namespace.
+
+    ``vxlan_port`` is the cluster's VXLAN port. It distinguishes this cluster's kernel objects from those of
+    another cluster on this host.
+    """
+
+    def __init__(self, vxlan_port: int = VXLAN_PORT) -> None:
+        self._vxlan_port = vxlan_port
+        with failures.as_kernel_error("opening a netlink socket"):
+            self._netlink = netlink.Netlink()
+        self._own_events = OwnEvents()
+        self._own_events.port(self._netlink.port_id)
+        self._container_devices = ContainerDevices(self._netlink)
+        self._links = Links(self._netlink, self._own_events, self._container_devices)
+        self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
+        self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
+        self._table = names.table(vxlan_port)
+        self._firewall = Firewall(self._own_events, self._table)
+        self._conntrack = Conntrack()
+        self._applier = Applier(self._netlink, self._links, self._firewall, self._own_events, self._conntrack)
+        # meshd's rules in other programs' firewalls
+        self.openings = Openings(self._own_events, self._firewall.socket.foreign_generation, self._table)
+        self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
+        self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
+        self.routing = Routing(self._netlink)  # the features' routing rules and routes
+        self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
+        self.names = NameServerAccess(self.openings, self._netlink)
+        self.packets = PacketWatch(self._firewall, self._own_events, self._table)
+        self._wireguard: Wireguard | None = None
+        self._prefetch: Prefetch | None = None
+
+    @cached_property
+    def lan_addresses(self) -> "LanAddresses":
+        """Manages services' addresses on the host's NICs. Its only user has already loaded the module."""
+        from meshd.system.kernel.host.lanaddresses import LanAddresses
+
+        return LanAddresses(self._netlink)
+
+    def close(self) -> None:
+        """Close the sockets. Kernel objects are left in place."""
+        self._netlink.close()
+        self._firewall.close()
+        self._conntrack.close()
+        if self._wireguard is not None:
+            self._wireguard.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
+        """Read our kernel objects, and report other programs' objects on our devices. Raises KernelError.
+
+        ``cluster_mark`` identifies this cluster in device aliases. ``firewall`` is the ruleset text that our
+        tables should have been created from.
+
+        If an FDB or neighbour entry in the kernel matches ``expected``, it is removed from ``expected`` and
+        omitted from the result. So entries are compared while the kernel is still dumping, and only the
+        differences take memory.
+        """
+        ahead, self._prefetch = self._prefetch or Prefetch(), None
+        return actual.dump(
+            self._netlink, self._firewall, cluster_mark, firewall,
+            self._container_devices, self._vxlan_port, ahead.chunks(), expected,
+        )  # fmt: skip
+
+    def own_links(self, cluster_mark: str) -> dict[str, Link]:
+        """Read only our devices. That is fast, because their FDB entries are not read. Raises KernelError."""
+        return actual.links(self._netlink, cluster_mark, self._container_devices)
+
+    def held_elements(self) -> Elements:
+        """Read our nftables set elements, even if another meshd version created the sets.
+
+        Raises KernelError.
+        """
+        return self._firewall.read_elements()
+
+    def follow_tables(self) -> None:
+        """Load or remove the nftables rules that depend on a feature's tables. Raises KernelError."""
+        self._firewall.follow_tables()
+
+    def prune_rules(self) -> None:
+        """Like ``follow_tables``, but also remove the rules that are no longer used. Raises KernelError."""
+        self._firewall.prune()
+
+    def tables_of(self, ruleset: Ruleset) -> RulesetTables:
+        """Create the manager of a feature's nftables tables. This does not block."""
+        return RulesetTables(ruleset, self._firewall)
+
+    def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
+        """Start reading the FDB on another thread, for the next call of ``dump``.
+
+        Subscribe to kernel events (``watch``) first, so that no change is missed. ``by_mac`` names VXLAN
+        devices whose entries are looked up one MAC at a time instead of being dumped (rows/bymac.py).
+        """
+        self._prefetch = Prefetch(by_mac)
+
+    def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
+        """Apply ops in order, and return those that failed.
+
+        ``peers`` describes the container ends of veth pairs that may be created, keyed by the host end's
+        name. Raises KernelError if the kernel cannot be queried at all.
+        """
+        return self._applier.apply(ops, peers)
+
+    def delete_link(self, name: str) -> None:
+        """Delete one of our devices, if it still exists. Raises KernelError."""
+        if error := failures.first_error(self._links.delete([name])):
+            raise error
+
+    def ends_at(self, pid: int, ifname: str, cluster_mark: str) -> list[str]:
+        """Find the veth ``ifname`` in the namespace of process ``pid``, and return the name of its host end.
+
+        The result is a list, which is empty if this cluster has no such veth. Raises KernelError.
+        """
+        return self._container_devices.ends_at(pid, ifname, names.alias_prefix(cluster_mark))
+
+    def kube_proxy(
+        self, source: bytes, destination: bytes, protocol: int, port: int
+    ) -> kubeservices.Forwarding:
+        """Say what kube-proxy's rules do with a call. Any thread may ask. Raises KernelError."""
+        from meshd.system.kernel.firewall import kubeproxy
+
+        return kubeproxy.forwarding(source, destination, protocol, port)
+
+    def links_exist(self, names: Iterable[str]) -> set[str]:
+        """Return those of ``names`` that are devices in this namespace. Raises KernelError."""
+        return set(self._links.indices([*names]))
+
+    def ended(self, ends: Mapping[str, int]) -> set[str]:
+        """Return the endpoint devices whose container is gone. Raises KernelError.
+
+        Each key of ``ends`` is a device name. The value is the parent's ifindex for a macvlan or ipvlan, and
+        0 for the host end of a veth.
+        """
+        return self._container_devices.ended(ends)
+
+    def far_end(self, device: str) -> PeerDevice | None:
+        """Read an endpoint's interface inside its container, or return None if it is not found.
+
+        ``device`` is the host end of the endpoint's veth pair, or the name of its macvlan or ipvlan device.
+        Raises KernelError.
+        """
+        if not device.startswith(names.CONTAINER_DEVICE):
+            return peer_device.read(self._netlink, device)
+        where = self._container_devices.location_of(device)
+        return None if where is None else peer_device.read_at(self._netlink, *where)
+
+    def passes(self, port: str, bridge: str) -> bool:
+        """Return whether a bridge and its port are ready to forward frames. Raises KernelError."""
+        return self._links.passes(port, bridge)
+
+    def lost_carrier(self, ports: Sequence[str]) -> dict[str, bool]:
+        """Return whether each of these devices has lost its carrier, if it exists. Raises KernelError."""
+        return self._links.lost_carrier(ports)
+
+    def foreign_vxlans(self, cluster_mark: str) -> list[ForeignVxlan]:
+        """List VXLAN devices that are not this cluster's. Raises KernelError."""
+        return vxlans.foreign(self._netlink, cluster_mark)
+
+    def local_addresses(self) -> set[bytes]:
+        """Return every address of this namespace, packed. Raises KernelError."""
+        return addresses.local(self._netlink)
+
+    def restore_subnet_routes(self, routes: Iterable[Route]) -> list[Route]:
+        """Add a dump's ``lost_routes``, and return those that the kernel accepts. Raises KernelError."""
+        return subnetroutes.restore(self._netlink, routes)
+
+    def has_other_cluster(self) -> bool:
+        """Return whether another cluster's daemon has nftables tables on this host. Raises KernelError."""
+        tables = (name for name, _ in self._firewall.socket.tables() if names.is_our_table(name))
+        return any(name.partition("_")[0] != self._table for name in tables)
+
+    def second_pass(self, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
+        """Give these networks the tc filters for narrow paths. The rest of ``ours`` lose them."""
+        secondpass.ensure(self._netlink, wanted, ours)
+
+    def forget_connections(self, changed: FlowChanges) -> None:
+        """Delete the conntrack entries that ``changed`` has made stale."""
+        self._conntrack.forget(changed, self.local_addresses)
+
+    def forget_udp_flows(
+        self, ports: Set[int], is_stale: Callable[[ConntrackEntry, Set[bytes]], bool]
+    ) -> None:
+        """Delete the conntrack entries of UDP flows to ``ports`` for which ``is_stale`` returns True.
+
+        ``is_stale`` is called with the entry and this host's packed addresses.
+        """
+        local = self.local_addresses()
+        self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
+
+    def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
+        """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError."""
+        return self._conntrack.redirected_tcp(ips)
+
+    def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
+        """Delete the conntrack entries of these connections. Raises KernelError."""
+        self._conntrack.forget_tcp(connections)
+
+    def published_elsewhere(self) -> list[ForeignPort]:
+        """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""
+        return self._firewall.ports_of_other_clusters()
+
+    def listeners(self) -> list[sockets.Listener]:
+        """Return the listening sockets of this namespace. Raises KernelError."""
+        return sockets.listeners()
+
+    def underlay(self, wanted: AddressCriteria, cluster_mark: str) -> Underlay:
+        """Find the underlay address and interface, ignoring the routes of this cluster's devices.
+
+        Raises KernelError, or ConfigError if this host has no usable address.
+        """
+        return underlay.read_underlay(self._netlink, wanted, cluster_mark)
+
+    def routes(self, cluster_mark: str) -> list[HostRoute]:
+        """Return the host's routes, except those of this cluster's networks. Raises KernelError."""
+        return underlay.read_routes(self._netlink, cluster_mark)
+
+    def lacking(self) -> dict[str, str]:
+        """Map each device kind or option that this kernel lacks to its feature. Raises KernelError."""
+        options = [*self._firewall.socket.options.all_missing(), *buildconfig.missing()]
+        return supported.missing_kinds(self._netlink) | {
+            f"CONFIG_{each.name}": each.needed_for for each in options
+        }
+
+    def ruleset(self) -> str:
+        """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""
+        return nfttool.run(self._own_events, ["list", "ruleset"], about="the firewall cannot be listed")
+
+    def forwarding(self) -> Forwarding:
+        """Read the IP forwarding and router advertisement settings. Raises KernelError."""
+        found = forwarding.read_forwarding(self._netlink)
+        return msgspec.structs.replace(found, limited=frozenset(self.transit.limited))
+
+    def offload(self, names: Iterable[str]) -> list[offload.Device]:
+        """Read the checksum offload features of these devices, omitting any without ethtool support."""
+        return offload.read(self._netlink.fileno(), names)
+
+    def neighbour_limits(self) -> dict[int, neighlimits.NeighLimit]:
+        """Return the neighbour table's size limit for each address family. Raises KernelError."""
+        return neighlimits.read()
+
+    def wireguard(self, secret: bytes) -> Wireguard:
+        """Create the manager of the WireGuard tunnel. ``secret`` is this host's private WireGuard key."""
+        self._wireguard = Wireguard(self._netlink, secret)
+        return self._wireguard
+
+    def watch(self, *, own: bool = False) -> Watch:
+        """Subscribe to the kernel's change events.
+
+        Events that meshd caused are included only if ``own`` is true.
+
+        Use the returned Watch on the event loop's thread, and keep only one Watch open at a time. Raises
+        KernelError.
+        """
+        return Watch(self._own_events, own=own, port_id=self._netlink.port_id, table=self._table)

@@ -1,0 +1,1 @@
+"""The Python process itself: logging, and the loading of code."""

@@ -1,0 +1,102 @@
+"""At start-up, restores a lost identity or keyring in state_dir from the copy in run_dir (bootcopy.py).
+
+This module also decides whether an empty state_dir is filled from the copy. Once the identity is back,
+journal.py restores the journal and the snapshot.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from meshd.core.wire import keys
+from meshd.errors import ConfigError
+from meshd.model import HOST_NETNS, Attachment, Kind, Rank
+from meshd.system.storage import files, founding, identity
+from meshd.system.storage.bootcopy import BootCopy, nearly_equal, replay
+from meshd.system.storage.journalfiles import LaterFormatError
+
+
+class Restored(NamedTuple):
+    """What ``restore`` has found."""
+
+    problem: str = ""  # why files were restored, or "" if none was
+    was_empty: bool = False  # state_dir had neither an identity nor any state
+
+
+def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> Restored:
+    """Restore a damaged or missing identity or keyring. ``seed`` is the operator's keyring file.
+
+    Raises StateError, ConfigError.
+    """
+    if not identity.is_empty(state_dir):
+        of_identity = identity.restore(state_dir, copy)
+        return Restored(_restore_ring(state_dir, copy, seed) or of_identity)
+    if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
+        return Restored()
+    for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
+        if kept := copy.read(name):
+            files.restore_text(state_dir / name, kept)
+    return Restored("it was empty", was_empty=True)
+
+
+def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
+    """Return whether the state in ``copy`` is of a cluster member that has attached containers since boot."""
+    store = replay(copy.entries() or (), b"")
+    member = store.get(Kind.MEMBER, copy.me)
+    if store.get(Kind.FORGOTTEN, copy.me) or (member and member.version.counter == Rank.LEFT):
+        return False
+    return any(
+        isinstance(item.body, Attachment)
+        and item.body.boot_id == boot_id
+        and item.body.netns_cookie != HOST_NETNS
+        for item in store.live(Kind.ATTACHMENT)
+    )
+
+
+def _same_cluster(copy: BootCopy, seed: Path) -> bool:
+    """Return whether the operator's keyring file ``seed`` is for the same cluster as the state in ``copy``.
+
+    The cluster is the same if the file yields the same cluster secret, or if the file's primary key is in the
+    copy's keyring. Raises ConfigError.
+    """
+    who, live = identity.from_boot_copy(copy), _ring(copy.read("keyring"))
+    if who is None:
+        return False
+    key = keys.parse_keyring(files.read_config_text(seed), str(seed)).primary
+    return founding.read(seed).cluster_secret(key) == who.secret or (live is not None and key in live.keys)
+
+
+def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
+    """Restore a damaged, outdated or missing keyring in state_dir from the copy in run_dir.
+
+    Nothing is restored unless both directories hold the same identity.
+
+    A valid keyring with different keys may have been written on purpose, so it is replaced only if the
+    journal has lost data too. A missing keyring is not restored if the operator's keyring file ``seed`` is
+    for another cluster, because the operator is then moving this host there.
+    """
+    path, kept = state_dir / "keyring", copy.read("keyring")
+    text = files.read(path)
+    if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
+        return ""
+    try:
+        with files.as_state_errors(state_dir):
+            behind = copy.describe_loss(state_dir)
+    except LaterFormatError:
+        return ""
+    if text is None:
+        wrong = "missing" if not seed.exists() or _same_cluster(copy, seed) else ""
+    elif _ring(text) is None or nearly_equal(text, kept):
+        wrong = "damaged"
+    else:
+        wrong = "older than the last one written" if behind else ""
+    if not wrong:
+        return ""
+    files.restore_text(path, kept)
+    return f"its keyring is {wrong}"
+
+
+def _ring(text: bytes) -> keys.Keyring | None:
+    try:
+        return keys.parse_keyring(text.decode(errors="replace"), "keyring")
+    except ConfigError:
+        return None

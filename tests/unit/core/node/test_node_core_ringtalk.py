@@ -1,0 +1,202 @@
+"""How one Node gets and gives the ring key, and what it does about an expelled host."""
+
+import pytest
+from msgspec.structs import replace
+from node_peers import BOOT, OPERATORS_KEY, Among, address, expulsion, facts, host, member, record
+
+from meshd.core.node import JoinAsked, Refused, RingChanged
+from meshd.core.node.gate import next_token_record
+from meshd.core.swim.events import MemberLeft
+from meshd.core.wire.header import PREFIX, Type
+from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.messages import News
+from meshd.model import Forgotten, Item, Kind, Rank, Version
+from tests.sim.world import RING
+
+FIRST, INVITATION = RING.primary, RingKey(9, b"i" * 32)
+
+
+def answer(here, n):
+    """Have a peer answer the last question that it got."""
+    peer = here.peer(n)
+    return here.receive(n, peer.keys.asked(peer.last[Type.KEY_ASK], here.now))
+
+
+def question(here, n):
+    return here.peer(n).keys.ask(host(0), here.now)
+
+
+# --- ring keys ----------------------------------------------------------------------------------------------
+def test_each_step_of_a_rotation_is_told_when_it_is_due_so_that_the_ring_gets_on_disk():
+    here = Among()
+    here.run(0.5)
+    assert here.node.rotate(here.now, 77).version == Version(0, 77, host(0))
+    new = here.node.ring.key
+    assert here.events() == [RingChanged(Keyring((FIRST, new)), False)]
+    for seconds, keys, rotated in ((2, (new, FIRST), True), (58, (new,), False)):
+        here.run(seconds - 0.25)
+        assert here.events() == []
+        here.run(0.25)
+        assert here.events() == [RingChanged(Keyring(keys), rotated)]
+        assert here.node.sealer.keyring.keys == keys
+
+
+def test_a_start_sends_with_the_key_that_the_record_on_disk_names():
+    maker = Among().node
+    item = maker.rotate(100.0, 77)
+    here = Among(disk=[item], ring=maker.sealer.keyring)
+    assert here.node.sealer.keyring.keys == (maker.ring.key, FIRST)
+
+
+@pytest.mark.parametrize(("peers", "at_once"), [((1,), 1), ((1, 2), 2), ((1, 2, 3), 2)])
+def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_times_a_second(peers, at_once):
+    here = Among(*peers, disk=[member(4, Rank.LEFT)])
+    maker = here.peer(1).keys
+    assert here.news(1, maker.rotate(here.now, 77))[0] == (1, Type.KEY_ASK)
+    for _ in range(6):
+        assert [kind for _, kind in here.run(0.25)] == [Type.KEY_ASK] * at_once
+    assert answer(here, 1) == [(1, Type.HELLO)]
+    assert here.events(RingChanged) == [RingChanged(Keyring((FIRST, maker.key)), False)]
+    here.greeted(1)
+    assert here.run(1) == []
+
+
+def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_greeted_under_it():
+    here = Among(1, 2)
+    peer = here.peer(2)
+    peer.keys.rotate(0.0, 77)
+    peer.sealer.keyring = Keyring((peer.keys.key,))
+    assert here.receive(2, b"junk") == []
+    assert here.receive(9, here.sealed(2)) == [], "no member is there"
+    assert [each for _ in range(25) for each in here.hear(2)] == [(2, Type.KEY_ASK)] * 19
+    assert answer(here, 2) == [(2, Type.HELLO)]
+    assert peer.sealer.open(peer.last[Type.HELLO], address(0), here.now).host == host(0)
+
+
+def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_answer_changes_nothing():
+    here = Among(1, 2)
+    here.run(0.25)
+    for n in (1, 2):
+        here.peer(n).keys.rotate(here.now, 77 - n)
+        here.node.hello_schedule.greet(address(n), here.now)
+    here.sent()
+    assert here.run(0.25) == [(1, Type.HELLO), (1, Type.KEY_ASK), (2, Type.HELLO), (2, Type.KEY_ASK)]
+    answer(here, 1)
+    here.events()
+    assert (answer(here, 2), here.events(), here.node.ring.key) == ([], [], here.peer(1).keys.key)
+
+
+def test_a_host_that_has_left_is_not_asked():
+    here = Among(1)
+    here.news(1, member(1, Rank.LEFT))
+    assert here.news(1, here.peer(1).keys.rotate(here.now, 77)) == []
+
+
+def test_a_question_is_answered_where_it_came_from_if_this_host_has_a_newer_key():
+    here = Among(1)
+    assert (here.receive(1, question(here, 1)), here.events()) == ([], [])
+    record = here.node.rotate(here.now, 77)
+    assert here.receive(9, question(here, 1)) == [], "the key is not handed out before its record is stored"
+    here.node.put([record], here.now)
+    assert (9, Type.KEY_GIVE) in here.sent()
+    here.peer(1).keys.answered(here.peer(9).last[Type.KEY_GIVE], here.now)
+    assert here.peer(1).keys.key == here.node.ring.key
+
+
+def test_200_questions_a_second_are_looked_at_and_answers_always():
+    here = Among()
+    for datagram in [question(here, 1)] * 201 + [bytes([0x51, Type.JOIN_ASK]), bytes([0x51, Type.KEY_GIVE])]:
+        assert here.receive(1, datagram) == []
+    assert here.refused() == {"no-host-key": 200, "rate-limited": 2, "not-asked": 1}
+
+
+@pytest.mark.parametrize("why_not", [None, Answer.USED_UP, Answer.EXPIRED])
+def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_not):
+    joining, seed = Among(ring=Keyring((INVITATION,))), Among()
+    joining.node.use_seeds([address(1)])
+    assert joining.run(1.25) == [(1, Type.HELLO), (1, Type.HELLO), (1, Type.JOIN_ASK)]
+    datagram = joining.peer(1).last[Type.JOIN_ASK]
+    assert (seed.receive(5, datagram), seed.events()) == ([], [JoinAsked(datagram, address(5))])
+    token = seed.node.gate.token(INVITATION, once=True, expires_ms=2000, now_ms=0)
+    seed.node.put([next_token_record(token, 1, admitted=(host(6),) * (why_not is Answer.USED_UP))], seed.now)
+    applicant = seed.node.gate.applicant(datagram, seed.now)
+    assert (applicant.host, applicant.question.public) == (host(0), facts(0).key)
+    seed.node.admit(applicant, address(5), seed.now, 2000 if why_not is Answer.EXPIRED else 1999)
+    assert seed.sent() == [(5, Type.KEY_GIVE)]
+    sent = joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
+    admitted = [(1, Type.HELLO)], [RingChanged(RING, True)]
+    assert (sent, joining.events()) == (admitted if why_not is None else ([], [Refused()]))
+    assert why_not is None or joining.node.key_exchange.refusal.reply.answer is why_not
+
+
+def test_a_replaced_token_is_not_presented_again_and_its_late_refusal_is_ignored():
+    joining, seed = Among(ring=Keyring((INVITATION,))), Among()
+    joining.node.use_seeds([address(1)])
+    joining.run(1.25)
+    token = seed.node.gate.token(INVITATION, once=True, expires_ms=0, now_ms=0)
+    seed.node.put([next_token_record(token, 1, revoked=True)], seed.now)
+    applicant = seed.node.gate.applicant(joining.peer(1).last[Type.JOIN_ASK], seed.now)
+    seed.node.admit(applicant, address(5), seed.now, 1)
+    seed.sent()
+    new = RingKey(10, b"n" * 32)
+    joining.node.key_exchange.rejoin_with_token(new, [address(1)], joining.now)
+    joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
+    assert joining.node.key_exchange.refusal is None
+    joining.node.key_exchange.ask_at(address(1), joining.now)
+    joining.sent()
+    assert PREFIX.unpack_from(joining.peer(1).last[Type.JOIN_ASK])[2] == new.id
+
+
+# --- expulsions ---------------------------------------------------------------------------------------------
+def test_an_expelled_host_is_told_so_once_and_has_left_whatever_is_heard_of_it():
+    here = Among(1, 2)
+    signed = here.peer(1).keys.authority.sign(expulsion(2))
+    assert here.news(1, signed) == [(2, News((signed,)))]
+    assert here.events(MemberLeft) == [MemberLeft(host(2), facts(2), BOOT, "alive")]
+    here.now += 0.25
+    assert here.news(1, record(1)) == here.news(1, member(2, incarnation=BOOT + 1)) == []
+    assert here.node.swim.members[host(2)].state == "left"
+    for datagram in (here.sealed(2), here.peer(2).sealer.hello(here.now)):
+        assert here.receive(2, datagram) == []
+    assert here.refused() == {"retired-session": 1, "expelled": 1}
+    assert here.receive(2, question(here, 2)) == [(2, Type.KEY_GIVE)]
+    assert here.peer(2).keys.answered(here.peer(2).last[Type.KEY_GIVE], here.now).answer is Answer.EXPELLED
+
+
+@pytest.mark.parametrize("operator", [OPERATORS_KEY, b"x" * 32], ids=["the same operator", "another"])
+def test_an_expulsion_holds_after_a_restart(operator):
+    here = Among(1, 2, disk=[expulsion(2), expulsion(3, 2)], operator=lambda: operator)
+    assert here.node.sealer.expelled == {host(2), host(3)}
+    assert (here.node.swim.members[host(2)].state, here.node.sealer.session_of(host(2))) == ("left", None)
+    assert here.run(0.5) == here.news(1, record(1)) == []
+    assert not {"no address", "no session"} & {*here.node.counters}
+
+
+@pytest.mark.parametrize(
+    "item", [expulsion(0), Item(Kind.FORGOTTEN, host(2), Version(0, 1, b""), Forgotten("h", "by"))]
+)
+def test_a_host_shuts_out_neither_itself_nor_one_that_is_only_forgotten(item):
+    here = Among(1, 2)
+    here.news(1, item)
+    assert here.store.lookup(item.key).version == item.version
+    assert not here.node.sealer.expelled
+
+
+def test_records_that_count_expulsions_without_the_operators_signature_are_neither_stored_nor_passed_on():
+    here = Among(1, 2)
+    key = replace(here.peer(1).keys.rotate(here.now, 77), version=Version(1, 77, host(1)))
+    miscounted = replace(expulsion(2), body=replace(expulsion(2).body, number=0))
+    assert here.news(1, key, key, replace(expulsion(3), id=host(2)), miscounted) == []
+    assert (here.events(), here.refused()) == ([], {"ring key": 2, "expulsion": 2})
+
+
+@pytest.mark.parametrize(("other", "wait_s"), [(host(1), 2), (b"\1" * 16, 12)], ids=["lowest id", "second"])
+def test_hosts_take_turns_to_make_the_key_that_has_not_followed_an_expulsion(other, wait_s):
+    node = Among(disk=[replace(member(1), id=other)]).node
+    assert not any(node.ring_key_due(now) for now in (100.0, 105.0))
+    for number, now in ((1, 110.0), (2, 130.0)):
+        node.put([expulsion(4 + number, number)], now)
+        assert [node.ring_key_due(now + later) for later in (0, wait_s - 0.1, wait_s)] == [False, False, True]
+        node.put([node.rotate(now + wait_s, 77)], now + wait_s)
+        assert not node.ring_key_due(now + 15)

@@ -1,0 +1,46 @@
+"""A host that may have been put back to an earlier state goes on in another session."""
+
+import pytest
+
+from meshd.core.node import Renewed
+from meshd.core.wire.header import SOURCE, TAG_SIZE, Type, source_tags
+from meshd.model import Kind
+from tests.sim.world import cluster
+
+
+def test_nothing_leaves_in_the_session_before(seed):
+    world = cluster(seed, 4)
+    node = world.hosts[1].node
+    session = node.sealer.session
+    node.set_underlay_mtu(1500, world.now)
+    node.hello_schedule.greet(world.hosts[2].address, world.now + 60)
+    node.tick(world.now + 100)  # pings and probes are sealed, and have not left
+    assert node._sender.datagrams
+    node.renew("a test", world.now + 100)
+    left = [datagram for datagram, _ in [*node.take_datagrams(), *node.take_probes()]]
+    assert {datagram[SOURCE][:TAG_SIZE] for datagram in left} == {source_tags(node.sealer.session)[:TAG_SIZE]}
+    assert node.sealer.session != session
+    kinds = [datagram[1] for datagram in left]
+    assert kinds[:3] == [Type.HELLO] * 3, "greetings go first, so that what follows can be read"
+    assert Type.DATA in kinds
+    assert [event.why for event in node.take_events() if isinstance(event, Renewed)] == ["a test"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [2, 9])
+def test_a_session_renewed_for_nothing_costs_nothing(seed, count):
+    world = cluster(seed, count)
+    host, began = world.hosts[0], world.now
+    before = {other.n: other.node.swim.members[host.id].incarnation for other in world.hosts}
+    host.node.renew("the clock was set", world.now)
+    world._drain(host)
+    world.run(0.1)
+    facts = [other.store.get(Kind.MEMBER, host.id).body for other in world.hosts]
+    assert {each.session for each in facts} == {host.node.sealer.session}, (
+        "all know it within a round trip or two"
+    )
+    world.run(30)
+    assert world.all_alive()
+    assert world.converged()
+    assert not world.accused(since=began)
+    assert {other.node.swim.members[host.id].incarnation for other in world.hosts} == {before[0] + 1}

@@ -1,0 +1,300 @@
+"""Which ring key a host takes, from whom, and whom it gives one; time is a number."""
+
+from random import Random
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from node_peers import Keys
+
+from meshd.config import INCARNATION_MAX
+from meshd.core.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
+from meshd.core.wire.errors import WireError
+from meshd.core.wire.hostkeys import expulsion_text, public_key
+from meshd.core.wire.key_exchange import (
+    Answer,
+    KeyRequest,
+    VersionedKey,
+    open_answer,
+    open_request,
+    seal_answer,
+)
+from meshd.core.wire.keys import Keyring, RingKey
+from meshd.model import Forgotten, Item, Kind, RingKeyFacts, Version
+
+CLUSTER = b"c" * 16
+FIRST = RingKey(1, b"k" * 32)
+OPERATOR = Ed25519PrivateKey.from_private_bytes(b"o" * 32)
+NAMES = "abc"
+
+
+def host(name, *keys, operator=OPERATOR):
+    """A host that knows the public keys of all others."""
+    public = operator.public_key().public_bytes_raw()
+    trust = Trust(name.encode() * 32, CLUSTER, lambda: [public])
+    made = Keys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes)
+    for other in NAMES:
+        made.remember_public_key(other.encode() * 16, public_key(other.encode() * 32))
+    return made
+
+
+def expelled(name, number=1, operator=OPERATOR):
+    return Forgotten(name, "a", 1, number, operator.sign(expulsion_text(CLUSTER, name.encode() * 16, number)))
+
+
+def expel(keys, name, number=1):
+    keys.authority.note(
+        Item(Kind.FORGOTTEN, name.encode() * 16, Version(number, 1, b""), expelled(name, number))
+    )
+
+
+def said(reply):
+    return reply and reply.answer
+
+
+def ask(asker, asked, now=0.0, name="a"):
+    """Have one host ask another, and take the answer."""
+    answer = asked.asked(asker.ask(name.encode() * 16, now), now)
+    return None if answer is None else said(asker.answered(answer, now))
+
+
+def test_a_new_key_is_read_at_once_then_sent_with_and_the_former_one_goes():
+    a = host("a")
+    new = a.rotate(10.0, 1000)
+    assert [key.id for key in a.ring(10.0).keys] == [1, new.body.key_id]
+    assert a.deadline() == 10.0 + USE_AFTER_S
+    assert [key.id for key in a.ring(a.deadline()).keys] == [new.body.key_id, 1]
+    assert a.deadline() == 10.0 + KEEP_S
+    assert [key.id for key in a.ring(a.deadline()).keys] == [new.body.key_id]
+
+
+def test_after_an_expulsion_the_former_key_is_gone_at_once():
+    a = host("a")
+    expel(a, "c")
+    new = a.rotate(10.0, 1000)
+    assert new.version == Version(1, 1000, b"a" * 16)
+    assert [key.id for key in a.ring(10.0).keys] == [new.body.key_id]
+
+
+def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one_no_more():
+    a, b = host("a"), host("b")
+    for each in (a, b):
+        expel(each, "c")
+    record = a.rotate(10.0, 1000)
+    assert b.note_key_record(record.version, record.body, 10.0)
+    assert ask(b, a, 10.0) is Answer.IN_USE
+    assert b.ring(10.0).keys == a.ring(10.0).keys == (a.key,)
+
+
+def test_a_new_key_takes_the_place_of_the_former_one_also_from_a_host_whose_clock_is_behind():
+    a, b = host("a"), host("b")
+    a.rotate(0.0, 5000)
+    ask(b, a)
+    record = b.rotate(10.0, 1000)
+    assert a.note_key_record(record.version, record.body, 10.0)
+    assert ask(a, b, 10.0, name="b") is Answer.GIVEN
+    assert a.key == b.key
+
+
+def test_a_host_s_own_key_never_changes():
+    a, c = host("a"), host("c")
+    a.remember_public_key(b"b" * 16, public_key(b"c" * 32))
+    a.rotate(0.0, 1000)
+    c._me = b"b" * 16
+    with pytest.raises(WireError, match="failed authentication"):
+        a.asked(c.ask(b"a" * 16, 0.0), 0.0)
+
+
+@pytest.mark.parametrize(
+    ("version", "signer", "right"),
+    [
+        (Version(0, INCARNATION_MAX, b""), OPERATOR, True),
+        (Version(0, INCARNATION_MAX + 1, b""), OPERATOR, False),
+        (Version(2, 0, b""), OPERATOR, True),
+        (Version(2, 0, b""), Ed25519PrivateKey.from_private_bytes(b"x" * 32), False),
+    ],
+)
+def test_a_version_counts_no_expulsions_that_the_operator_has_not_signed(version, signer, right):
+    assert host("a").is_version_signed(version, b"c" * 16, expelled("c", 2, signer).signature) is right
+    assert not host("a").is_version_signed(Version(3, 0, b""), b"c" * 16, expelled("c", 2, signer).signature)
+
+
+def test_an_answer_counts_once_and_soon():
+    a, b = host("a"), host("b")
+    a.rotate(0.0, 1000)
+    late = a.asked(b.ask(b"a" * 16, 0.0), 0.0)
+    with pytest.raises(WireError, match="does not match any pending request"):
+        b.answered(late, 5.1)
+    answer = a.asked(b.ask(b"a" * 16, 10.0), 10.0)
+    b.answered(answer, 15.0)
+    with pytest.raises(WireError, match="does not match any pending request"):
+        b.answered(answer, 15.0)
+
+
+def test_a_key_from_disk_is_recognised_by_its_record():
+    a = host("a")
+    record = a.rotate(0.0, 1000)
+    restarted = host("a", *a.ring(0.0).keys)
+    assert restarted.note_key_record(record.version, record.body, 0.0) is False
+    assert restarted.ring(0.0).primary.id == record.body.key_id
+    assert restarted.version == record.version
+    behind = host("b")
+    assert behind.ring(0.0).keys == (FIRST,)
+    assert behind.note_key_record(record.version, record.body, 0.0) is True
+    assert behind.due_to_ask(0.0) is False
+    assert behind.due_to_ask(behind.deadline()) is True
+
+
+def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
+    a, joining = host("a"), host("d", RingKey(9, b"i" * 32))
+    for why_not, answer in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
+        datagram = joining.ask_to_join(joining.key, public_key(b"d" * 32), 0.0)
+        question = open_request(b"i" * 32, datagram)
+        assert said(joining.answered(a.answer(b"i" * 32, question, why_not, 0.0), 0.0)) is answer
+    assert joining.ring(0.0).keys == (FIRST,)
+
+
+def test_a_refusal_carries_no_key():
+    question = KeyRequest(bytes(16), Version(0, 0, b""), b"")
+    answer, given = open_answer(b"i" * 32, host("a").answer(b"i" * 32, question, Answer.USED_UP, 0.0))
+    assert (answer, given.key.secret) == (2, bytes(32))
+
+
+def test_a_token_does_not_take_a_member_back_to_an_older_key():
+    a, b, token = host("a"), host("b"), RingKey(9, b"i" * 32)
+    a.rotate(0.0, 1000)
+    newest, question = a.key, open_request(token.secret, a.ask_to_join(token, b"", 0.0))
+    a.answered(b.answer(token.secret, question, None, 0.0), 0.0)
+    assert a.key == newest
+
+
+def test_the_hash_of_a_ring_key_is_not_the_key():
+    assert check(FIRST) != check(RingKey(1, b"l" * 32))
+    assert check(FIRST) not in FIRST.secret
+
+
+def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_heard():
+    assert check(FIRST).hex() == "25d3df2ec35f352c"
+    for order in ("bcd", "dcb"):
+        a = host("a")
+        for name in order:
+            expel(a, name, 1 if name == "d" else 2)
+        made = a.rotate(0.0, 1000)
+        without = bytes.fromhex("1a48757a8ee024b0")
+        assert made.body == RingKeyFacts(
+            a.key.id, check(a.key), without, b"c" * 16, expelled("c", 2).signature, a.authority.stamp
+        )
+        assert made.key == (Kind.RING_KEY, bytes(16))
+
+
+def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after_an_expulsion():
+    a, b = host("a"), host("b")
+    for record in reversed([a.rotate(0.0, 4000), a.rotate(0.0, 5000)]):
+        b.note_key_record(record.version, record.body, 0.0)
+    assert b.rotate(0.0, 1000).version == Version(0, 5001, b"b" * 16)
+    expel(b, "c")
+    assert b.rotate(0.0, 1000).version == Version(1, 1000, b"b" * 16)
+
+
+def test_a_new_key_gets_no_id_that_is_on_the_ring():
+    drawn = iter([b"\0\1", b"\0\2", b"\0\3", b"n" * 32])
+    ring = Keyring((FIRST, RingKey(2, b"l" * 32)))
+    a = Keys(b"a" * 16, Trust(b"a" * 32, CLUSTER, list), ring, lambda _: next(drawn))
+    assert a.ring(1e9) == ring, "keys from disk stay until there is a newer one"
+    a.rotate(1e9, 1000)
+    assert a.key == RingKey(3, b"n" * 32)
+
+
+def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made():
+    a, made = host("a"), []
+    for now in range(20):
+        a.rotate(now, 1000)
+        made.insert(0, a.key)
+    assert a.ring(30.0).keys == tuple(made[:16])
+    assert a.ring(78.0).keys == tuple(made[:2])
+
+
+def test_the_record_of_its_own_key_or_an_older_one_changes_nothing():
+    a = host("a")
+    for record in (host("b").rotate(0.0, 999), a.rotate(0.0, 1000)):
+        assert a.note_key_record(record.version, record.body, 0.0) is False
+    assert (a.ring(0.0).primary, a.deadline()) == (FIRST, 2.0)
+
+
+def test_a_key_is_not_recognised_by_its_id_alone():
+    record = host("a").rotate(0.0, 1000)
+    assert host("b", RingKey(record.body.key_id, b"x" * 32)).note_key_record(record.version, record.body, 0.0)
+
+
+def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_obeys_that_operator():
+    a = host("a")
+    expel(a, "d")
+    record = a.rotate(0.0, 1000)
+    restarted = host("a", a.key)
+    restarted.note_key_record(record.version, record.body, 0.0)
+    b, c = host("b"), host("c", operator=Ed25519PrivateKey.from_private_bytes(b"x" * 32))
+    assert (ask(b, restarted), b.key) == (Answer.IN_USE, a.key)
+    assert (ask(c, restarted), c.key) == (None, FIRST)
+
+
+def test_a_host_asks_on_until_it_has_the_key_on_record():
+    a, b, c = map(host, NAMES)
+    a.rotate(0.0, 1000)
+    record = c.rotate(0.0, 2000)
+    b.note_key_record(record.version, record.body, 0.0)
+    ask(b, a)
+    assert [b.due_to_ask(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
+    ask(b, c, 0.5, name="c")
+    assert not b.due_to_ask(100.0)
+
+
+def test_the_same_key_given_twice_is_taken_once():
+    a, b = host("a"), host("b")
+    a.rotate(0.0, 1000)
+    answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
+    with pytest.raises(WireError, match="failed authentication"):
+        b.answered(answers[0][:-1], 0.0)
+    assert [said(b.answered(answer, 0.0)) for answer in answers] == [Answer.GIVEN, None]
+
+
+def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
+    a = host("a")
+    a.remember_public_key(b"d" * 16, b"")
+    assert a.ask(b"d" * 16, 0.0) is a.ask(b"a" * 16, 0.0) is None
+    a.remember_public_key(b"d" * 16, public_key(b"d" * 32))
+    assert a.ask(b"d" * 16, 0.0)
+
+
+def test_the_last_256_questions_are_open():
+    a, joining = host("a"), host("d")
+    asked = [joining.ask_to_join(FIRST, b"", 0.0) for _ in range(257)]
+    assert len({datagram[12:24] for datagram in asked}) == 257, "each has its own nonce"
+    first, second = (
+        a.answer(FIRST.secret, open_request(FIRST.secret, each), None, 0.0) for each in asked[:2]
+    )
+    with pytest.raises(WireError, match="does not match any pending request"):
+        joining.answered(first, 0.0)
+    assert said(joining.answered(second, 0.0)) is Answer.IN_USE
+
+
+def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
+    a, b = host("a"), host("b")
+    a.rotate(0.0, 1000)
+    assert a.ring(100.0).keys == (a.key,)
+    assert ask(b, a, 100.0) is Answer.IN_USE
+    assert b.ring(100.0).primary == a.key
+
+
+@pytest.mark.parametrize("public", [b"short", bytes(32)], ids=["short", "of low order"])
+def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
+    a = host("a")
+    a.remember_public_key(b"d" * 16, public)
+    assert a.ask(b"d" * 16, 0.0) is None
+    with pytest.raises(WireError, match="own key is not known"):
+        a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
+
+
+def test_an_answer_that_this_version_does_not_know_brings_no_key():
+    joining, given = host("d"), VersionedKey(Version(0, 0, b""), RingKey(0, bytes(32)))
+    question = open_request(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
+    assert joining.answered(seal_answer(FIRST.secret, question, 200, given, bytes(12)), 0.0) is None
+    assert joining.key == FIRST

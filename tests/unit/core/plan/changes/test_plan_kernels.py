@@ -1,0 +1,95 @@
+"""Arithmetic on kernels, with objects of every kind."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.plan import names
+from meshd.core.plan.changes import kernels, ops
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import (
+    Addr,
+    FdbKey,
+    FdbTarget,
+    Kernel,
+    Link,
+    NeighKey,
+    Route,
+)
+from tests.plan_world import MARK, ip4
+
+IP, MAC = ip4("10.1.0.1"), b"\2\0\0\0\0\1"
+
+
+def networks(*numbers, bridge="mo", port="mv", **more):
+    """A bridge and its port for each number, with one object of each kind on them."""
+    kernel = Kernel(**more)
+    for n in numbers:
+        br, vx, alias = f"{bridge}{n}", f"{port}{n}", names.alias(MARK, bytes([n]))
+        kernel.links |= {br: Link(br, "bridge", alias, 1450), vx: Link(vx, "vxlan", alias, 1450, master=br)}
+        kernel.addrs[Addr(br, IP, 24)] = kernel.routes[Route(br, IP, IP)] = None
+        kernel.fdb |= {FdbKey(vx, MAC, "self"): FdbTarget(dst=IP), FdbKey(vx, MAC, "master"): FdbTarget()}
+        kernel.neigh[NeighKey(br, IP)] = MAC
+        kernel.elements[element("bridges", b"mo%d" % n)] = b""
+    return kernel
+
+
+def test_joining_and_subtracting_leave_the_firewalls_text():
+    kernel = networks(1, firewall="a")
+    kernels.join(kernel, networks(2, firewall="b", nexthops={7: None}))
+    assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
+    kernels.subtract(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
+    assert kernel == networks(2, firewall="a")
+
+
+@pytest.mark.parametrize(("text", "within", "outside"), [("b", "a", ""), ("", "", "a")])
+def test_a_kernel_is_divided_by_the_keys_of_another_and_keeps_its_values(text, within, outside):
+    kernel, other = networks(1, 2, firewall="a"), networks(2, 3, firewall=text)
+    other.neigh = dict.fromkeys(other.neigh, bytes(6))
+    assert kernels.intersection(kernel, other) == networks(2, firewall=within)
+    assert kernels.difference(kernel, other) == networks(1, firewall=outside)
+
+
+def test_the_tables_count_as_one_object():
+    some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
+    assert [*map(kernels.size, some)] == [8, 10]
+
+
+def test_a_networks_share_is_found_by_the_marks_of_its_devices():
+    assert kernels.of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
+    assert kernels.of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
+
+
+@pytest.mark.parametrize(
+    ("before", "op", "after"),
+    [
+        (networks(1), ops.RenameLink("mo1", "br1"), networks(1, bridge="br")),
+        (networks(1), ops.RenameLink("mv1", "vx1"), networks(1, port="vx")),
+        (networks(1), ops.PutLink(networks(1).links["mv1"]), networks(1)),
+        (networks(1), ops.RemakeLink(networks(1).links["mv1"], ""), replace(networks(1), fdb={})),
+        (networks(1), ops.DelNeigh(NeighKey("mo1", IP)), replace(networks(1), neigh={})),
+        (networks(1, firewall="a"), ops.SetFirewall(""), replace(networks(1), elements={})),
+        (Kernel(), ops.DelNexthop(7), Kernel()),
+        (Kernel(), ops.PutAddr(Addr("mo1", IP, 24)), Kernel(addrs=networks(1).addrs)),
+    ],
+)
+def test_an_op_does_to_the_value_what_it_does_to_the_real_kernel(before, op, after):
+    kernels.apply_op(before, op)
+    assert before == after
+
+
+def test_a_bridge_takes_its_rows_of_its_ports_along_and_leaves_them_their_own():
+    kernel = networks(1, 2)
+    left = networks(
+        2,
+        links={"mv1": kernel.links["mv1"]},
+        fdb={FdbKey("mv1", MAC, "self"): FdbTarget(dst=IP)},
+        elements=networks(1).elements,
+    )
+    kernels.apply_op(kernel, ops.DelLink("mo1"))
+    assert kernel == left
+
+
+def test_letting_go_empties_the_rows_alone():
+    kernel = networks(1, 2)
+    kernels.clear_gradually(kernel)
+    assert kernel == replace(networks(1, 2), fdb={}, neigh={})

@@ -1,0 +1,72 @@
+"""What an event about one row leads to."""
+
+import pytest
+
+from meshd.core.plan import names
+from meshd.core.plan.changes import ops
+from meshd.core.plan.changes.rowevents import (
+    EntryEvent,
+    delete_op,
+    desired_put_op,
+    displaced_entry,
+    put_op,
+    repair_ops,
+)
+from meshd.core.plan.desired import desired_parts
+from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
+from tests.plan_world import BLUE, blue_on_two_hosts, id_of, ip4
+
+BRIDGE, VXLAN, VETH = names.bridge(BLUE), names.vxlan(BLUE), names.veth(id_of("web"))
+REMOTE, LOCAL = (names.endpoint_mac(id_of(name)) for name in ("db", "web"))
+NEIGHBOUR = NeighKey(BRIDGE, ip4("10.1.0.66"))
+FAR, NEAR = FdbKey(VXLAN, REMOTE, "master"), FdbKey(VETH, LOCAL, "master")
+
+
+@pytest.fixture
+def parts():
+    return desired_parts(blue_on_two_hosts().view()).values()
+
+
+def test_what_is_wanted_is_found_by_its_key(parts):
+    assert desired_put_op(parts, NEIGHBOUR) == ops.PutNeigh(NEIGHBOUR, REMOTE)
+    assert desired_put_op(parts, FAR) == ops.PutFdb(FAR, FdbTarget())
+    assert desired_put_op(parts, NEAR) == ops.PutFdb(NEAR, FdbTarget(local=True))
+    assert desired_put_op(parts, NeighKey(BRIDGE, ip4("10.1.0.99"))) is None
+    assert put_op(Kernel(), FAR) is None
+
+
+@pytest.mark.parametrize(
+    ("key", "bridge", "row"),
+    [
+        (FdbKey(VETH, REMOTE, "master"), BRIDGE, FAR),
+        (FdbKey("eth9", REMOTE, "master"), BRIDGE, FAR),
+        (FdbKey(BRIDGE, REMOTE, "master"), BRIDGE, FAR),
+        (FdbKey(VXLAN, LOCAL, "master"), BRIDGE, NEAR),
+        (FAR, BRIDGE, None),  # on its port
+        (FdbKey("eth9", REMOTE, "master"), "mo99999999", None),  # another bridge's
+        (FdbKey("eth9", b"\2" * 6, "master"), BRIDGE, None),
+        (FdbKey(VXLAN, LOCAL, "self"), "", None),
+        (FdbKey(VXLAN, LOCAL, "self"), BRIDGE, None),
+        (NEIGHBOUR, "", None),
+    ],
+)
+def test_a_mac_that_leads_to_another_port_of_its_bridge_has_lost_the_row_that_it_had(parts, key, bridge, row):
+    assert displaced_entry(parts, key, bridge) == row
+
+
+def test_an_altered_row_of_a_bridge_is_made_anew():
+    put = ops.PutFdb(FAR, FdbTarget())
+    assert repair_ops(put, EntryEvent()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
+    assert repair_ops(put, EntryEvent(gone=True)) == [put]
+    for other in (
+        ops.PutFdb(NEAR, FdbTarget(local=True)),
+        ops.PutFdb(FdbKey(VXLAN, REMOTE, "self"), FdbTarget(nhid=7)),
+        ops.PutNeigh(NEIGHBOUR, REMOTE),
+    ):
+        assert repair_ops(other, EntryEvent()) == [other]
+
+
+def test_ops_say_what_the_row_becomes():
+    assert ops.PutNeigh(NEIGHBOUR, REMOTE).value == REMOTE
+    assert ops.PutFdb(FAR, FdbTarget()).value == FdbTarget()
+    assert (delete_op(FAR), delete_op(NEIGHBOUR)) == (ops.DelFdb(FAR), ops.DelNeigh(NEIGHBOUR))

@@ -1,0 +1,186 @@
+"""Which remembered connections are true no more."""
+
+import ipaddress
+
+import pytest
+
+from meshd.core.plan import elements, names
+from meshd.core.plan.changes.stale_flows import (
+    ConntrackEntry,
+    FlowChanges,
+    Published,
+    after_element_changes,
+    after_table_recreation,
+    is_stale,
+)
+from meshd.core.plan.firewall import own_port_elements
+from meshd.model import Endpoint
+
+TCP, UDP = 6, 17
+MAC = b"\x02" * 6
+
+
+def ip(text):
+    return ipaddress.ip_address(text).packed
+
+
+def port(number):
+    return number.to_bytes(2, "big")
+
+
+HOST = {ip("192.0.2.1"), ip("2001:db8::1")}
+WEB, OLD, CLIENT = ip("10.0.0.2"), ip("10.0.0.3"), ip("198.51.100.9")
+SUBNETS = ((ip("10.0.0.1"), 24),)
+NOW = FlowChanges((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
+
+
+def connection(dst, answered_from, *, protocol=UDP, dport=53, from_port=5353, src=CLIENT):
+    return ConntrackEntry(protocol, src, ip(dst), dport, answered_from, from_port)
+
+
+@pytest.mark.parametrize(
+    ("tracked", "stale"),
+    [
+        (connection("192.0.2.1", WEB), False),
+        (connection("192.0.2.1", OLD), True),
+        (connection("192.0.2.1", WEB, from_port=53), True),
+        (connection("192.0.2.1", ip("192.0.2.1"), from_port=53), True),
+        (connection("127.0.0.1", OLD), True),
+        (connection("203.0.113.7", ip("203.0.113.7"), from_port=53), False),
+        (connection("192.0.2.1", OLD, protocol=TCP), False),
+        (connection("192.0.2.1", OLD, dport=54), False),
+        (connection("2001:db8::1", ip("2001:db8::1"), from_port=53), False),
+    ],
+)
+def test_what_comes_to_a_published_port_of_the_host_leads_where_it_is_published(tracked, stale):
+    assert is_stale(tracked, NOW, HOST) is stale
+
+
+def test_published_on_one_address_it_is_that_address_s():
+    now = FlowChanges((Published(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
+    assert is_stale(connection("192.0.2.1", OLD), now, set())
+    assert not is_stale(connection("127.0.0.1", OLD), now, HOST)
+
+
+def test_an_address_that_is_given_up_is_on_neither_side():
+    gone = FlowChanges(released_ips=frozenset({OLD}))
+    assert is_stale(connection("192.0.2.1", OLD), gone, HOST)
+    assert is_stale(connection("203.0.113.7", ip("203.0.113.7"), src=OLD), gone, HOST)
+    assert not is_stale(connection("192.0.2.1", WEB), gone, HOST)
+
+
+def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew():
+    internal = ip("10.7.0.2")
+    changed = after_table_recreation(
+        {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD, internal)}, SUBNETS
+    )
+    there, here = ip("203.0.113.7"), ip("192.0.2.1")
+
+    def began(src, dst, back, **more):
+        return is_stale(ConntrackEntry(UDP, src, dst, 53, dst, 53, back)._replace(**more), changed, HOST)
+
+    assert began(WEB, there, WEB)
+    assert not began(WEB, there, here), "masqueraded"
+    assert not began(WEB, here, WEB), "with the host itself"
+    assert not began(WEB, OLD, WEB), "among containers, where br_netfilter shows it"
+    assert not began(CLIENT, there, CLIENT), "somebody else's"
+    remote, service, cluster_ip = ip("10.0.0.200"), ip("10.0.0.9"), ip("10.96.0.1")
+    assert not began(WEB, remote, WEB), "to a container on another host"
+    assert not began(WEB, service, WEB, reply_src=remote)
+    assert not began(WEB, cluster_ip, WEB, reply_src=remote)
+    assert not began(internal, ip("10.7.0.3"), internal), "on a network without a gateway"
+    assert not began(WEB, there, WEB, protocol=TCP, replied=True), "through a container that routes"
+    assert not began(WEB, cluster_ip, WEB, reply_src=there, replied=True)
+    assert began(WEB, cluster_ip, WEB, reply_src=there)
+
+
+def test_publishing_a_port_moves_connection_attempts_but_cuts_no_connection():
+    attempt = connection("192.0.2.1", OLD, protocol=TCP, dport=80)
+    assert is_stale(attempt, NOW, HOST)
+    assert not is_stale(attempt._replace(replied=True), NOW, HOST)
+
+
+def test_restored_tables_leave_another_programs_dnat_alone():
+    restored = NOW._replace(subnets=SUBNETS)
+    assert not is_stale(connection("192.0.2.1", ip("172.17.0.2")), restored, HOST)
+    assert is_stale(connection("192.0.2.1", OLD), restored, HOST)
+    assert is_stale(connection("192.0.2.1", ip("192.0.2.1")), restored, HOST)
+
+
+def test_a_published_port_does_not_claim_queries_to_the_name_server_or_flows_to_the_ipv6_loopback():
+    server = names.NAME_SERVERS[0]
+    assert not is_stale(connection(server, ip(server), from_port=names.NAME_PORT), NOW, {ip(server)})
+    now = FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),))
+    assert not is_stale(connection("::1", ip("::1")), now, {ip("::1")})
+
+
+def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
+    whole = {
+        elements.element("targets4", b"mhaaaaaaaa", WEB): b"",
+        elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
+        elements.element("routed4", WEB): b"",
+    }
+    assert after_table_recreation(whole, ()) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
+
+
+def test_elements_say_what_is_in_doubt():
+    leads = elements.data("everywhere4", WEB, port(5353))
+    everywhere = elements.element("everywhere4", bytes((UDP,)), port(53))
+    named = elements.element("publish6", ip("::2"), bytes((TCP,)), port(80))
+    puts = {
+        everywhere: leads,
+        named: elements.data("publish6", ip("fd00::2"), port(81)),
+        elements.element("targets4", b"mhaaaaaaaa", WEB): b"",
+        elements.element("bridges", b"mobbbbbbbb"): b"",
+    }
+    gone = [
+        elements.element("targets4", b"mhcccccccc", OLD),
+        elements.element("targets6", b"mhcccccccc", ip("fd00::3")),
+        elements.element("targets4", b"mhdddddddd", WEB),  # the address is another port's now
+        elements.element("macs", b"mhcccccccc", MAC),
+    ]
+    assert after_element_changes(puts, gone) == FlowChanges(
+        (Published(None, UDP, 53, WEB, 5353), Published(ip("::2"), TCP, 80, ip("fd00::2"), 81)),
+        frozenset({OLD, ip("fd00::3")}),
+    )
+    assert after_element_changes({}, []) == FlowChanges()
+
+
+def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint():
+    """Whoever had it may be another one."""
+    vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
+    gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
+    assert (
+        after_element_changes(
+            {}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()}
+        )
+        == FlowChanges()
+    )
+    assert after_element_changes({}, gone, ()) == FlowChanges(released_ips=frozenset(vips))
+
+
+def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():
+    mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
+    assert after_element_changes({}, own_port_elements("mh11111111", mine)) == FlowChanges(
+        released_ips=frozenset(mine.ips)
+    )
+
+
+def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_in_doubt():
+    web, routed = ip("fd00::2"), ip("fd00::3")
+    whole = {
+        elements.element("everywhere6", bytes((UDP,)), port(53)): elements.data("everywhere6", web, port(54)),
+        elements.element("publish4", OLD, bytes((TCP,)), port(80)): elements.data("publish4", WEB, port(81)),
+        elements.element("targets6", b"mh1", web): b"",
+        elements.element("targets6", b"mh2", routed): b"",
+        elements.element("routed6", routed): b"",
+        elements.element("vips6", web): b"",
+    }
+    ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
+    assert after_table_recreation(whole, ()) == FlowChanges(ports, unmasqueraded_ips={web})
+
+
+def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():
+    assert not is_stale(
+        connection("7f00::1", OLD), FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
+    )

@@ -1,0 +1,18 @@
+"""What an operator's bridge may be called."""
+
+import pytest
+
+from meshd.core.plan.host.bridges import check_name
+from meshd.errors import BadRequest
+
+
+@pytest.mark.parametrize(
+    "name", ["", "lo", "all", "default", ".", "..", "a/b", "a:b", "a%d", "a b", "a\x07", "ä" * 8, "mv01234567", "mobile"]
+)  # fmt: skip
+def test_a_name_that_is_none_or_the_kernels_or_like_our_own_is_refused(name):
+    with pytest.raises(BadRequest):
+        check_name(name)
+
+
+def test_a_name_may_have_fifteen_bytes():
+    check_name("b" * 15)

@@ -1,0 +1,325 @@
+"""What network managers' files say of a device, and what an operator is told to put into them."""
+
+import re
+import subprocess
+from functools import partial
+
+import pytest
+
+from meshd.core.plan.host import managers
+from meshd.core.plan.host.bridges import Nic
+from meshd.core.plan.host.managers import IFUPDOWN, NETPLAN, NETWORK_MANAGER, NETWORKD, Owner
+from meshd.features.bridges import managers as files
+
+CONFIGURED = (
+    "# This is private data. Do not parse.\nADMIN_STATE=configured\nOPER_STATE=routable\nNETWORK_FILE={}\n"
+)
+MAC = "02:00:00:00:00:01"
+
+
+@pytest.mark.parametrize(
+    "text, owner",
+    [
+        (
+            CONFIGURED.format("/etc/systemd/network/10-a.network"),
+            Owner(NETWORKD, "/etc/systemd/network/10-a.network"),
+        ),
+        (
+            CONFIGURED.format("/run/systemd/network/10-netplan-eth0.network"),
+            Owner(NETPLAN, "/run/systemd/network/10-netplan-eth0.network"),
+        ),
+        *(
+            (f"ADMIN_STATE={state}\nNETWORK_FILE=f", Owner(NETWORKD, "f"))
+            for state in ("configuring", "failed", "linger")
+        ),
+        (CONFIGURED.format(""), None),
+        ("ADMIN_STATE=unmanaged\nOPER_STATE=carrier\n", None),
+        ("ADMIN_STATE=unmanaged\nNETWORK_FILE=/usr/lib/systemd/network/00-meshd.network\n", None),
+        ("", None),
+    ],
+)
+def test_networkd(text, owner):
+    assert managers.networkd(text) == owner
+
+
+@pytest.mark.parametrize(
+    "text, owner",
+    [
+        ("[device]\nmanaged=true\nconnection-uuid=af3c\nnm-owned=false\n", Owner(NETWORK_MANAGER, "af3c")),
+        (
+            "[device]\nmanaged=true\nconnection-uuid=u\nroute-metric-default-effective=101\n",
+            Owner(NETWORK_MANAGER, "u", metric=101),
+        ),
+        ("[device]\nmanaged=true\n", None),
+        ("[device]\nmanaged=false\nconnection-uuid=u\n", None),
+        ("", None),
+    ],
+)
+def test_network_manager(text, owner):
+    assert managers.network_manager(text) == owner
+
+
+INTERFACES = """
+auto lo eth0
+iface lo inet loopback
+# iface eth9 inet dhcp
+iface eth0 inet dhcp
+  iface eth0 inet6 auto
+iface br7 inet static
+    address 192.0.2.1/24
+    bridge_ports eth1 eth2
+source /etc/network/interfaces.d/*
+source-directory more.d
+"""
+
+
+def test_ifupdown():
+    assert managers.ifupdown(INTERFACES, "F", "eth0") == Owner(IFUPDOWN, "F", dhcp=True)
+    assert managers.ifupdown(INTERFACES, "F", "br7") == Owner(IFUPDOWN, "F")
+    for other in ("eth", "eth1", "eth9"):
+        assert managers.ifupdown(INTERFACES, "F", other) is None
+    assert managers.ifupdown_ports(INTERFACES, "br7")
+    assert not managers.ifupdown_ports(INTERFACES, "eth0")
+    assert managers.ifupdown_ports("iface br7 inet manual\n  bridge-ports none", "br7")
+    assert not managers.ifupdown_ports("iface\niface br7 inet manual\n  mtu 9000", "br7")
+
+
+def test_what_an_interfaces_file_takes_in():
+    present = ["/etc/network/interfaces.d/a", "/etc/network/more.d/b", "/etc/network/if-up.d/c"]
+    assert managers.sources(INTERFACES * 2, "/etc/network", present) == present[:2]
+
+
+def test_files_are_found_by_ifindex_and_by_name(tmp_path):
+    def put(path, text):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+
+    nic = Nic("eth0", index=2)
+    assert (files.owner(nic, tmp_path), files.bridge_creator("br0", tmp_path)) == (None, None)
+    put("etc/network/interfaces", "source interfaces.d/*\n")
+    put("etc/network/interfaces.d/x", "iface eth0 inet dhcp\niface br7 inet manual\n  bridge_ports none\n")
+    assert files.owner(nic, tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
+    assert files.bridge_creator("br7", tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x")
+    put("run/systemd/netif/links/2", CONFIGURED.format("/etc/systemd/network/a.network"))
+    assert files.owner(nic, tmp_path).program == NETWORKD
+    assert files.owner(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
+    put("run/NetworkManager/devices/2", "[device]\nmanaged=true\nconnection-uuid=u\n")
+    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    put("run/NetworkManager/devices/4", "[device]\nmanaged=true\nconnection-uuid=u\n")
+    put("run/NetworkManager/system-connections/Wired connection 1.nmconnection", "")
+    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    for watched in ("eth0.nmconnection", "eth0-u.nmconnection"):
+        put(f"run/NetworkManager/system-connections/{watched}", "")
+        assert files.owner(nic, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
+        assert files.owner(Nic("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
+        (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
+    put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
+    put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")
+    assert files.bridge_creator("br0", tmp_path) == Owner(NETWORKD, "/etc/systemd/network/5-br0.netdev")
+    assert files.bridge_creator("br1", tmp_path) is None
+    put("run/systemd/network/10-netplan-br1.netdev", "[NetDev]\nName=br1\nKind=bridge\n")
+    assert files.bridge_creator("br1", tmp_path) == Owner(
+        NETPLAN, "/run/systemd/network/10-netplan-br1.netdev"
+    )
+    (tmp_path / "run/NetworkManager/devices/2").write_bytes(b"\xff\xfe[device]\n")
+    assert files.owner(nic, tmp_path).program == NETWORKD, "what cannot be read says nothing"
+
+
+@pytest.mark.parametrize(
+    "file, first",
+    [("50-all.network", "10-"), ("05-eth.network", "00-"), ("10-br0.network", "00-"), ("00-a.network", "0-")],
+)
+def test_networkd_takes_our_files_before_the_cards_own_which_is_kept_but_for_what_it_matches(
+    file, first, tmp_path
+):
+    owner = Owner(NETWORKD, str(tmp_path / file))
+    (tmp_path / file).write_text(
+        "[Match]\nName=*\n\n[Address]\nAddress=192.0.2.1/24\n[Link]\nMTUBytes=9000\n[Network]\nDHCP=no\n"
+    )
+    told = "\n".join(managers.have_it_make(owner, "br0", "eth0", MAC))
+    assert f">/etc/systemd/network/{first}br0.network" in told
+    assert f">/etc/systemd/network/{first}br0-eth0.network" in told
+    assert f"{first}br0-eth0.network" < file
+    script = told[told.index("{ printf") : told.index("; }")].removeprefix("{ ")
+    done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout == "[Match]\nName=br0\n\n[Address]\nAddress=192.0.2.1/24\n[Network]\nDHCP=no\n"
+
+
+OWNERS = [Owner(program, "/etc/x") for program in (NETWORKD, NETWORK_MANAGER, NETPLAN, IFUPDOWN)]
+
+
+@pytest.mark.parametrize("owner", OWNERS, ids=lambda owner: owner.program)
+def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
+    told = [*managers.add_port_there(owner, "br0", "eth0"), *managers.unmanage_commands(owner, "br0")]
+    if owner.program != IFUPDOWN:
+        told += managers.have_it_make(owner, "br0", "eth0", MAC)
+    assert all("\n" not in line for line in told)
+    commands = [line for line in told if line.startswith(("printf", "{", "nmcli", "netplan", "networkctl"))]
+    assert commands
+    for line in commands:
+        assert subprocess.run(["sh", "-n", "-c", line], check=False).returncode == 0, line
+
+
+def test_a_bridge_of_nobodys_gets_a_port_by_hand():
+    assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith(
+        "add the port with: ip link set eth0 master virbr0"
+    )
+
+
+@pytest.mark.parametrize(
+    ("program", "last"),
+    [
+        (NETWORKD, "networkctl reload"),
+        (NETWORK_MANAGER, "nmcli connection up br0-eth0"),
+        (NETPLAN, "add eth0 to bridges: br0: interfaces: in /etc/netplan, then netplan try"),
+        (IFUPDOWN, "add eth0 to bridge_ports of iface br0 in f, then ifdown br0; ifup br0"),
+    ],
+)
+def test_a_port_is_added_by_the_bridges_own_manager(program, last):
+    assert managers.add_port_there(Owner(program, "f"), "br0", "eth0")[-1] == last
+
+
+@pytest.mark.parametrize("program", [NETWORKD, NETWORK_MANAGER, NETPLAN])
+def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_metric(program):
+    _, first, *others = managers.have_it_make(Owner(program, "f", metric=101), "br0", "eth0", MAC)
+    assert (first, MAC in others[0], "metric:101" in others[1]) == (
+        "meshctl bridge rm br0",
+        True,
+        program == NETWORK_MANAGER,
+    )
+
+
+def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
+    assert [managers.describe_owner(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
+        "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
+    ]  # fmt: skip
+    assert managers.unmanage_commands(Owner(NETWORK_MANAGER), "br0")[0] == (
+        r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0\n' >/etc/NetworkManager/conf.d/meshd-br0.conf"
+    )
+    for dhcp in (False, True):
+        assert ("DHCP lease" in managers.boot_advice(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
+
+
+def test_both_of_our_files_come_before_the_cards_own():
+    told = managers.have_it_make(Owner(NETWORKD, "/etc/10-br0-port.network"), "br0", "eth0", MAC)
+    assert [line.rpartition("/")[2] for line in told[2:]] == [
+        "00-br0.netdev",
+        "00-br0.network",
+        "00-br0-eth0.network",
+        "networkctl reload",
+    ]
+
+
+def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
+    assert managers.have_it_make(Owner(NETWORK_MANAGER, "u"), "br0", "eth0", MAC)[4:] == [
+        "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0",
+        "nmcli connection modify u connection.autoconnect no",
+        "nmcli connection up br0-eth0",
+        "nmcli connection modify br0 connection.autoconnect yes",
+    ]
+    assert managers.have_it_make(Owner(NETPLAN), "br0", "eth0", MAC)[3:] == [
+        "move addresses, dhcp4, dhcp6, routes and nameservers of eth0 below bridges: br0: in /etc/netplan",
+        "netplan try",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("advice", "program", "lines"),
+    [
+        (
+            managers.add_port_there,
+            NETWORKD,
+            [
+                r"printf '[Match]\nName=eth0\n\n[Network]\nBridge=br0\n' >/etc/systemd/network/00-br0-eth0.network",
+                "networkctl reload",
+            ],
+        ),
+        (
+            managers.add_port_there,
+            NETWORK_MANAGER,
+            [
+                "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0 connection.autoconnect-priority 1",
+                "nmcli connection up br0-eth0",
+            ],
+        ),
+        (
+            managers.unmanage_commands,
+            NETWORKD,
+            [
+                r"printf '[Match]\nName=br0\n\n[Link]\nUnmanaged=yes\n' >/etc/systemd/network/00-br0.network",
+                "networkctl reload",
+            ],
+        ),
+        (
+            managers.unmanage_commands,
+            NETWORK_MANAGER,
+            [
+                r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0;interface-name:eth0\n' >/etc/NetworkManager/conf.d/meshd-br0-eth0.conf",
+                "nmcli general reload",
+            ],
+        ),
+    ],
+)
+def test_a_setting_is_written_and_then_put_into_effect(advice, program, lines):
+    assert advice(Owner(program), "br0", "eth0") == lines
+
+
+ODD_BRIDGE, ODD_CARD = "b'r;$x\\n", 'e"&(%s)*'
+
+
+def run_recipe(lines, folder):
+    """Run a recipe's commands in ``folder``, with programs that print their arguments, one a line."""
+    programs = ("meshctl", "netplan", "nmcli", "networkctl")
+    script = [f"{name}() {{ printf '%s\\n' \"$@\"; }}" for name in programs]
+    script.append("""xargs() { cat >/dev/null; printf '%s\\n' "$@"; }""")
+    script += [line for line in lines if line.startswith((*programs, "printf", "{"))]
+    local = re.sub(r"/etc/(systemd/network|NetworkManager/conf\.d)/", "", "\n".join(script))
+    assert "/etc" not in local
+    return subprocess.check_output(["sh", "-ec", local], cwd=folder, text=True).splitlines()
+
+
+def test_a_dot_in_a_bridge_name_is_escaped_in_netplan_keys(tmp_path):
+    words = run_recipe(managers.have_it_make(Owner(NETPLAN), "br0.10", "eth0.10", MAC), tmp_path)
+    assert words == [
+        *("bridge", "rm", "br0.10"),
+        *("set", r"bridges.br0\.10.interfaces=[eth0.10]"),
+        *("set", rf"bridges.br0\.10.macaddress={MAC}", "try"),
+    ]
+
+
+def test_odd_names_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
+    words = run_recipe(managers.have_it_make(Owner(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path)
+    assert words == [
+        *("bridge", "rm", ODD_BRIDGE),
+        *("set", f"bridges.{ODD_BRIDGE}.interfaces=[{ODD_CARD}]"),
+        *("set", f"bridges.{ODD_BRIDGE}.macaddress={MAC}", "try"),
+    ]
+    owner = Owner(NETWORK_MANAGER, "Wired connection 1")
+    for recipe in (
+        lambda *names: managers.have_it_make(owner, *names, MAC),
+        partial(managers.add_port_there, owner),
+    ):
+        plain = run_recipe(recipe("BR", "NIC"), tmp_path)
+        expected = [word.replace("BR", ODD_BRIDGE).replace("NIC", ODD_CARD) for word in plain]
+        assert run_recipe(recipe(ODD_BRIDGE, ODD_CARD), tmp_path) == expected
+    assert owner.file in run_recipe(managers.have_it_make(owner, "BR", "NIC", MAC), tmp_path)
+
+
+def test_odd_names_are_written_to_the_managers_files_unchanged(tmp_path):
+    (tmp_path / "my lan.network").write_text("[Network]\nDHCP=yes\n")
+    owner, names = Owner(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
+    run_recipe(managers.have_it_make(owner, *names, MAC), tmp_path)
+    run_recipe(
+        [
+            *managers.unmanage_commands(owner, *names),
+            *managers.unmanage_commands(Owner(NETWORK_MANAGER), ODD_BRIDGE),
+        ],
+        tmp_path,
+    )
+    assert {file.name: file.read_text() for file in tmp_path.iterdir() if file.name != owner.file} == {
+        f"10-{ODD_BRIDGE}.netdev": f"[NetDev]\nName={ODD_BRIDGE}\nKind=bridge\nMACAddress={MAC}\n",
+        f"10-{ODD_BRIDGE}.network": f"[Match]\nName={ODD_BRIDGE}\n\n[Network]\nDHCP=yes\n",
+        f"10-{ODD_BRIDGE}-{ODD_CARD}.network": f"[Match]\nName={ODD_CARD}\n\n[Network]\nBridge={ODD_BRIDGE}\n",
+        f"00-{ODD_BRIDGE}.network": f"[Match]\nName={ODD_BRIDGE}\n\n[Link]\nUnmanaged=yes\n",
+        f"meshd-{ODD_BRIDGE}.conf": f"[keyfile]\nunmanaged-devices+=interface-name:{ODD_BRIDGE}\n",
+    }

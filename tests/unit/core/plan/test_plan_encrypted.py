@@ -1,0 +1,65 @@
+"""What an encrypted network has otherwise than others: addresses of the tunnel."""
+
+from ipaddress import ip_network
+
+import msgspec
+import pytest
+
+from meshd.core.plan import tunnel
+from meshd.core.plan.desired import desired, desired_parts
+from meshd.core.plan.elements import element
+from meshd.core.plan.objects import BROADCAST, FdbKey
+from tests.plan_world import BLUE, MARK, OVERLAY, A, B, blue_on_two_hosts, facts, ip4
+
+HERE, THERE = tunnel.address(MARK, A), tunnel.address(MARK, B)
+
+
+def world(**more):
+    made = blue_on_two_hosts()
+    made.networks[BLUE] = msgspec.structs.replace(OVERLAY, options={"encrypted": "yes"}, **more)
+    return made
+
+
+@pytest.mark.parametrize("vtep", [ip4("192.0.2.2"), bytes(16)])
+def test_both_ends_are_in_the_tunnel_whatever_the_underlay(vtep):
+    made = world()
+    made.hosts[B] = facts(vtep)
+    kernel = desired_parts(made.view())[BLUE].kernel
+    assert kernel.links["mv11111111"].vxlan.local == HERE
+    assert {target.dst for target in kernel.fdb.values()} == {None, THERE}
+
+
+def test_what_is_for_all_goes_by_the_tunnel_too():
+    kernel = desired_parts(world(broadcast=True).view())[BLUE].kernel
+    assert kernel.fdb[FdbKey("mv11111111", BROADCAST, "self", THERE)].dst == THERE
+    assert ip4("192.0.2.2") not in {target.dst for target in kernel.fdb.values()}
+
+
+def test_its_number_is_known_to_the_rule_that_takes_its_frames_by_the_tunnel_alone():
+    number = (5001).to_bytes(3, "big")
+    assert element("encrypted", number) in desired(world().view()).elements
+    assert element("encrypted", number) not in desired(blue_on_two_hosts().view()).elements
+
+
+def test_an_internal_one_has_the_guards_of_both():
+    assert {of.set for of in desired(world(internal=True).view()).elements} >= {
+        "internal",
+        "vnis",
+        "encrypted",
+    }
+
+
+def test_no_row_leads_to_a_host_failed_for_days_nor_to_this_machine():
+    aged, clone = world(), world()
+    aged.aged, clone.hosts[B] = {B}, clone.hosts[A]
+    assert desired(aged.view()).neigh == desired(clone.view()).neigh == {}
+
+
+def test_the_host_routes_its_subnets_by_the_local_table_unless_it_is_internal():
+    def pinned(made):
+        return {(r.dev, r.ip) for r in desired(made.view()).routes if r.table == tunnel.LOCAL_TABLE}
+
+    assert pinned(world()) == {
+        ("mo11111111", ip_network(s.cidr).network_address.packed) for s in OVERLAY.subnets
+    }
+    assert pinned(world(internal=True)) == pinned(blue_on_two_hosts()) == set()

@@ -1,0 +1,325 @@
+"""The firewall's text and elements. What its rules do to packets is tested on the real kernel (tests/kernel, tests/lab)."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import msgspec
+import pytest
+
+from meshd.core.plan import elements, firewall, names
+from meshd.core.plan.changes.diff import diff
+from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
+from meshd.core.plan.desired import desired
+from meshd.model import Network, Subnet
+from tests.plan_world import BLUE, BRIDGE, HOSTS, LAN, A, B, blue_on_two_hosts, facts, id_of, ip4
+
+needs_nft = pytest.mark.skipif(
+    shutil.which("nft") is None or shutil.which("unshare") is None or os.geteuid() != 0,
+    reason="needs nft, unshare and root",
+)
+
+
+def table(gossip=7947, vxlan=4789):
+    return firewall.render(gossip_port=gossip, vxlan_port=vxlan)
+
+
+def said(found):
+    """Elements as text, by set."""
+    by_set = {}
+    for of in sorted(found):
+        by_set.setdefault(of.set, []).append(elements.text(of, found[of]))
+    return by_set
+
+
+def published(*texts, ips=("10.1.0.2",)):
+    world = blue_on_two_hosts()
+    id_ = world.endpoint("web", BLUE, A, *ips)
+    world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=texts)
+    return world
+
+
+def in_a_namespace(*commands, stdin):
+    script = " && ".join(commands)
+    return subprocess.run(
+        ["unshare", "-n", "sh", "-c", script], input=stdin, capture_output=True, text=True, check=False
+    )
+
+
+def test_the_rules_depend_on_two_ports_and_nothing_else():
+    world = blue_on_two_hosts()
+    few = desired(world.view()).firewall
+    for n in range(3, 60):
+        world.endpoint(f"e{n}", BLUE, A, f"10.1.0.{n}")
+    world.networks[LAN] = BRIDGE
+    assert desired(world.view()).firewall == few == table()
+    assert "udp dport { 4789, 7000 } iifname @m_bridges drop" in table(gossip=7000)
+    assert "tcp dport 7000 iifname @m_bridges drop" in table(gossip=7000)
+
+
+def test_on_another_port_the_tables_have_another_name_and_no_cluster_s_containers_speak_for_its_host():
+    text = table(gossip=7000, vxlan=8472)
+    assert "table inet meshd-8472 {" in text
+    assert "table bridge meshd-8472 {" in text
+    assert 'udp dport { 4789, 7000, 7947, 8472 } iifname "mo*" oifname != "mo*" drop' in text
+    assert 'tcp dport { 7000, 7947 } iifname "mo*" oifname != "mo*" drop' in text
+    assert "FROM" not in text
+    assert "udp dport 8472 goto m_vxlan" in text
+
+
+def test_without_networks_there_is_neither_table_nor_element():
+    world = blue_on_two_hosts()
+    world.networks.clear()
+    world.release("web")
+    kernel = desired(world.view())
+    assert (kernel.firewall, kernel.elements) == ("", {})
+
+
+def test_a_network_its_members_and_an_endpoint_are_elements():
+    host_if = names.veth(id_of("web"))
+    mac = names.endpoint_mac(id_of("web")).hex(":")
+    assert said(desired(blue_on_two_hosts().view()).elements) == {
+        "bridges": ['"mo11111111"'],
+        "ways": ['"mo11111111"'],
+        "same": ['"mo11111111" . "mo11111111"'],
+        "vnis": ["0x001389"],
+        "members4": ["192.0.2.1", "192.0.2.2", "192.0.2.3"],
+        "ports": [f'"{host_if}"'],
+        "macs": [f'"{host_if}" . {mac}'],
+        "ips4": [f'"{host_if}" . 0x{mac.replace(":", "")}0800 . 0x0a010002'],
+        "targets4": [f'"{host_if}" . 10.1.0.2'],
+    }
+
+
+def test_an_endpoint_with_v6_may_use_its_own_link_local_address():
+    world = blue_on_two_hosts()
+    v6 = bytes.fromhex("fd000001000000000000000000000002")
+    world.endpoint("web", BLUE, A, "10.1.0.2", v6, mac=bytes.fromhex("02aabbccddee"))
+    found = said(desired(world.view()).elements)
+    port = f'"{names.veth(id_of("web"))}"'
+    ips = ["0xfd000001000000000000000000000002", "0xfe8000000000000000aabbfffeccddee"]
+    assert found["ips6"] == [f"{port} . 0x02aabbccddee86dd . {ip}" for ip in ips]
+    assert [one.rpartition(" ")[2] for one in found["targets6"]] == ips
+
+
+def test_an_internal_network_is_marked_so_and_a_bridge_network_has_no_vni():
+    inside = Network("dark", "overlay", (Subnet("10.1.16.0/20", ""),), vni=5002, internal=True)
+    assert said(firewall.network_elements("mo2", inside, ["mox2"]))["internal"] == ['"mo2"', '"mox2"']
+    assert set(said(firewall.network_elements("mo33333333", BRIDGE))) == {"bridges", "ways", "same"}
+
+
+@pytest.mark.parametrize("name", ["bridges", "ways"])
+def test_an_element_knows_its_device(name):
+    assert elements.device(elements.element(name, b"mo11111111")) == "mo11111111"
+
+
+def test_a_v6_member_is_in_a_set_of_its_own():
+    world = blue_on_two_hosts(hosts={**HOSTS, B: facts(bytes.fromhex("20010db8000000000000000000000002"))})
+    found = said(desired(world.view()).elements)
+    assert (found["members6"], found["members4"]) == (["2001:db8::2"], ["192.0.2.1", "192.0.2.3"])
+
+
+PUBLISHED = {
+    "8080:80/tcp": {"everywhere4": ["tcp . 8080 : 10.1.0.2 . 80"]},
+    "0.0.0.0:53:53/udp": {"everywhere4": ["udp . 53 : 10.1.0.2 . 53"]},
+    "[::]:53:53/udp": {},
+    "192.0.2.1:90-91:80-81/sctp": {
+        "publish4": ["192.0.2.1 . sctp . 90 : 10.1.0.2 . 80", "192.0.2.1 . sctp . 91 : 10.1.0.2 . 81"]
+    },
+}
+
+
+@pytest.mark.parametrize("text", PUBLISHED)
+def test_a_published_port_is_an_element_that_leads_to_the_endpoint(text):
+    found = said(desired(published(text).view()).elements)
+    assert {name: listed for name, listed in found.items() if name[:3] in ("pub", "eve")} == PUBLISHED[text]
+
+
+def test_both_families_lead_to_the_address_of_their_own():
+    world = published("8080:80/tcp", ips=("10.1.0.2", bytes.fromhex("fd000001000000000000000000000002")))
+    found = said(desired(world.view()).elements)
+    assert found["everywhere6"] == ["tcp . 8080 : fd00:1::2 . 80"]
+    assert found["everywhere4"] == ["tcp . 8080 : 10.1.0.2 . 80"]
+
+
+def test_what_a_later_version_published_keeps_this_one_from_nothing_else():
+    """A daemon that was rolled back did not start."""
+    assert (
+        desired(published("9:9/quic", "8080:80/tcp").view()).elements
+        == desired(published("8080:80/tcp").view()).elements
+    )
+
+
+def test_a_bridge_takes_loopback_addresses_only_while_something_is_published():
+    assert desired(published("8080:80/tcp").view()).links["mo11111111"].localnet
+    assert not desired(published().view()).links["mo11111111"].localnet
+
+
+def test_another_hosts_published_port_is_no_business_of_this_one():
+    world = blue_on_two_hosts()
+    id_ = world.endpoint("db", BLUE, B, "10.1.0.66")
+    world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=("8080:80/tcp",))
+    assert "everywhere4" not in said(desired(world.view()).elements)
+
+
+ROUTED_V6 = bytes.fromhex("20010db8007700000000000000000002")
+
+
+def test_a_routed_familys_addresses_leave_as_they_are_and_are_asked_for_what_they_publish():
+    listed = ("8080:80/tcp", "0.0.0.0:53:53/udp", "[2001:db8::1]:9000:90/udp")
+    world = published(*listed, ips=("10.1.0.2", ROUTED_V6))
+    before = desired(world.view()).elements
+    world.networks[BLUE] = msgspec.structs.replace(world.networks[BLUE], options={"routed": "ipv6"})
+    after = desired(world.view()).elements
+    assert said({of: after[of] for of in after.keys() - before.keys()}) == {
+        "routed6": ["2001:db8:77::2"],
+        "open6": ["2001:db8:77::2 . tcp . 80"],
+    }
+    assert before.items() <= after.items()
+
+
+@pytest.mark.parametrize("there", [10, 400])
+def test_one_more_endpoint_is_the_same_few_elements_however_many_there_are(there):
+    world = blue_on_two_hosts()
+    for n in range(there):
+        world.endpoint(f"e{n}", BLUE, A, ip4(f"10.1.{1 + n // 250}.{n % 250}"))
+    before = desired(world.view())
+    id_ = world.endpoint("new", BLUE, A, "10.1.0.3")
+    world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=("8080:80/tcp",))
+    after = desired(world.view())
+    sort = (PutElement, DelElement, SetFirewall)
+    added = [op for op in diff(after, before, deletions=True) if isinstance(op, sort)]
+    assert sorted(op.key.set for op in added) == [
+        "everywhere4",
+        "ips4",
+        "loops",
+        "macs",
+        "ports",
+        "selves4",
+        "targets4",
+    ]
+    removed = [op for op in diff(before, after, deletions=True) if isinstance(op, sort)]
+    assert removed == [DelElement(op.key) for op in added]
+
+
+def everything():
+    world = published("8080:80/tcp", "[2001:db8::1]:9000:90/udp", ips=("10.1.0.2", bytes(15) + b"\x02"))
+    world.networks[LAN] = BRIDGE
+    world.networks[BLUE] = msgspec.structs.replace(world.networks[BLUE], options={"routed": "ipv4,ipv6"})
+    return desired(world.view()).elements
+
+
+@needs_nft
+def test_nft_accepts_the_tables_and_accepts_them_again_over_themselves():
+    text = firewall.script(table(), everything())
+    replace = "".join(f"table {f} meshd\ndelete table {f} meshd\n" for f in ("inet", "bridge")) + text
+    twice = in_a_namespace("nft -f - ", "nft list ruleset >&2", stdin=replace + replace)
+    assert twice.returncode == 0, twice.stderr
+    assert "masquerade" in twice.stderr
+    for listed in (
+        "192.0.2.2",
+        "tcp . 8080 : 10.1.0.2 . 80",
+        "2001:db8::1 . udp . 9000 : ::2 . 90",
+        "10.1.0.2 . tcp . 80",
+    ):
+        assert listed in twice.stderr
+
+
+@needs_nft
+def test_nft_lists_the_rules_as_they_were_written():
+    if " v1.0.6 " not in in_a_namespace("nft --version", stdin="").stdout:
+        pytest.skip("needs nft 1.0.6: later versions word the same rules differently")
+    listed = in_a_namespace("nft -f -", "nft list ruleset", stdin=table())
+
+    def words(text):  # nft orders what is between braces as it likes
+        return sorted(re.sub(r"[\s,]+|#.*|(timeout|gc-interval) \d\w+", " ", text).split())
+
+    assert words(listed.stdout) == words(table())
+
+
+@pytest.mark.parametrize(
+    ("vxlan", "whose"),
+    [(4789, "tcp dport 7947 iifname @m_bridges drop"), (8472, 'tcp dport 7947 iifname "mo*" drop')],
+)
+def test_the_hosts_own_ports_are_closed_to_all_containers_only_on_another_port(vxlan, whose):
+    assert whose in table(vxlan=vxlan).partition("chain m_containers")[2]
+    assert ('iifname "mo*" oifname' in table(vxlan=vxlan)) == (vxlan != 4789)
+
+
+def test_each_set_is_in_one_table_and_there_is_no_element_without_tables():
+    declared = re.findall(r"\t(?:set|map) (\w+) \{", table())
+    assert len(declared) == len({*declared})
+    assert firewall.script("", everything()) == ""
+
+
+def test_an_endpoint_that_publishes_is_known_by_its_own_addresses_in_both_families():
+    found = said(everything())
+    assert found == found | {
+        "selves4": ["10.1.0.2 . 10.1.0.2"], "selves6": ["::2 . ::2"], "routed4": ["10.1.0.2"], "open4": ["10.1.0.2 . tcp . 80"],
+    }  # fmt: skip
+
+
+def test_only_a_bridge_network_isolates_its_ports():
+    assert not firewall.isolates_ports(Network("blue", "overlay", (), options={"isolate-ports": "yes"}))
+
+
+def test_a_key_is_padded_only_where_it_has_several_fields_and_is_shown_without_data():
+    assert elements.element("vnis", b"abc").key == b"abc"
+    port = elements.element("everywhere4", b"\x84", b"\0\x50")
+    assert (port.key, elements.text(port)) == (b"\x84\0\0\0\0\x50\0\0", "sctp . 80")
+
+
+def test_a_port_published_for_one_family_is_open_in_that_one_alone():
+    world = published("0.0.0.0:53:53/udp", "[::]:64-65:54-55/udp", ips=("10.1.0.2", ROUTED_V6))
+    assert said(firewall.routed_elements(world.endpoints[id_of("web")], {4, 16})) == {
+        "routed4": ["10.1.0.2"],
+        "routed6": ["2001:db8:77::2"],
+        "open4": ["10.1.0.2 . udp . 53"],
+        "open6": ["2001:db8:77::2 . udp . 54", "2001:db8:77::2 . udp . 55"],
+    }
+
+
+def test_an_unknown_network_is_closed_in_whatever_order_its_devices_are_found():
+    links = [*desired(blue_on_two_hosts().view()).links.values()]
+    for order in (links, links[::-1]):
+        assert said(firewall.closed_elements(order)).keys() == {"bridges", "ways", "same", "internal", "vnis"}
+
+
+def test_a_port_may_use_the_virtual_addresses_of_both_families():
+    web = published(ips=("10.1.0.2", ROUTED_V6)).endpoints[id_of("web")]
+    vips = ip4("10.1.0.9"), b"\xfd" * 16
+    more = firewall.port_elements("mh1", web, vips).keys() - firewall.port_elements("mh1", web).keys()
+    assert {(of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall.vip_elements(vips)]} == {
+        (name + family, vip)
+        for name in ("ips", "targets", "vips")
+        for family, vip in zip("46", vips, strict=True)
+    }
+
+
+def test_elements_are_written_in_a_settled_order():
+    assert elements.commands(
+        firewall.member_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
+    ) == ("add element inet t m_members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t m_members6 { :: }\n")
+
+
+def chains(text):
+    return dict(re.findall(r"\tchain (\w+) \{\n(.*?)\n\t\}", text, re.DOTALL))
+
+
+def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addresses():
+    for text in table().split("table bridge"):
+        inner = {name for name, rules in chains(text).items() if " hook " not in rules}
+        assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
+        declared = {*re.findall(r"\t(?:set|map) (\w+) \{", text)}
+        assert {*re.findall(r"@(\w+)\s", text)} == declared - {"m_vips4", "m_vips6"}
+
+
+def test_what_is_routed_meets_the_same_rules_in_both_families_but_for_the_loopback():
+    text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
+    text = text.replace("hoplimit", "ttl")
+    for name, body in chains(text).items():
+        rules = [rule for rule in body.splitlines() if not re.search(r"127\.0|::1 ", rule)]
+        four = [rule for rule in rules if "ip " in rule]
+        six = [rule.replace("ip6", "ip").replace("icmpv6", "icmp") for rule in rules if "ip6 " in rule]
+        assert four == [re.sub(r"(?<=[a-z])6\b", "4", rule) for rule in six], name

@@ -1,0 +1,66 @@
+"""No two claims of kernel resources overlap, unless the inventory says so."""
+
+import ipaddress
+import itertools
+import subprocess
+import sys
+
+import pytest
+
+from meshd.core.plan import claims
+from meshd.core.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Claim, Space, priority
+
+
+def units(owner, space, value):
+    """Split a mask into its bits, so that each needs an excuse."""
+    values = [1 << n for n in range(32) if value >> n & 1] if space is Space.MARK_BITS else [value]
+    return {(owner, space, each) for each in values}
+
+
+def overlaps(own, others=()):
+    found = set()
+    for first, second in (*itertools.combinations(own, 2), *itertools.product(own, others)):
+        if first.space is second.space and first.overlaps(second.value):
+            shared = second.value
+            if first.space is Space.MARK_BITS:
+                shared &= first.value
+            elif first.space is Space.ADDRESS:
+                shared = max(first.value, shared, key=lambda each: ipaddress.ip_network(each).prefixlen)
+            found |= units(second.owner, first.space, shared)
+    return found
+
+
+def test_only_the_documented_claims_overlap():
+    assert overlaps(ON_HOST, NEIGHBOURS) == set().union(*(units(*each[:3]) for each in OVERLAPS))
+    assert overlaps(IN_CONTAINERS) == set()
+
+
+@pytest.mark.parametrize(
+    ("space", "value", "owners"),
+    [
+        (Space.MARK_BITS, 0x2000, {"podman", "CNI portmap", "Cilium"}),
+        (Space.ROUTING_TABLE, range(50_000, 60_000), {"wg-quick"}),
+        (Space.RULE_PRIORITY, 5270, {"Tailscale"}),
+        (Space.LABEL, claims.FEED_LABEL, {"meshd"}),
+        (Space.DEVICE, "veth????????", {"Docker"}),
+        (Space.ADDRESS, "100.100.100.100", {"Tailscale"}),
+        (Space.ZONE, 52, set()),
+    ],
+)
+def test_a_new_claim_that_overlaps_is_found(space, value, owners):
+    found = overlaps([Claim("meshd", space, value, "")], (*ON_HOST, *NEIGHBOURS))
+    assert {owner for owner, *_ in found} == owners
+
+
+def test_every_chosen_number_is_listed():
+    listed = {each.value for each in (*ON_HOST, *IN_CONTAINERS)}
+    listed |= {each.start for each in listed if isinstance(each, range)}
+    for name, value in vars(claims).items():
+        if name.isupper():
+            assert (priority(value) if isinstance(value, str) else value) in listed, name
+
+
+@pytest.mark.slow
+def test_an_idle_daemon_does_not_load_the_lists():
+    code = "import sys, meshd.daemon; sys.exit('meshd.core.plan.inventory' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

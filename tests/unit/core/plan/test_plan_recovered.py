@@ -1,0 +1,313 @@
+"""Records -> kernel -> recovered records give the same kernel."""
+
+import ipaddress
+
+import pytest
+from msgspec.structs import replace
+
+from meshd import config
+from meshd.core.plan import firewall, names, recovered
+from meshd.core.plan.desired import desired
+from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, Link, PeerDevice, Port, Route, made_by_attach
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.request import NetworkRequest, plan_network
+from meshd.model import HOST_NETNS, text_ip
+from tests.plan_world import BLUE, HOSTS, MARK, RED, A, B, World, blue_on_two_hosts, id_of
+
+V4, V6 = "10.1.0.0/24", "fd00:1::/64"
+WEB = names.veth(id_of("web"))
+PORTS = ("8080:80/tcp", "127.0.0.1:53:5353/udp", "9000-9009:90-99/tcp")
+
+
+def packed(*ips):
+    return tuple(ipaddress.ip_address(ip).packed for ip in ips)
+
+
+def world_of(**asked):
+    """A host that is alone, with one network and two containers; ``web`` publishes ports and may forward."""
+    world = World(hosts={A: HOSTS[A]})
+    network = world.networks[BLUE] = plan_network(
+        NetworkRequest("blue", **{"subnets": (V4,), **asked}), BLUE, creator=A, created_ms=1, networks=Claims(),
+        hosts=world.hosts, pools=config.PoolSettings(), secret=b"s",
+    )  # fmt: skip
+    layout = Layout.build(BLUE, network)
+    for name, index in (("web", 2), ("db", layout.spaces[-1].start + 3), ("host", 4))[
+        : 2 + network.host_access
+    ]:
+        id_ = world.endpoint(name, BLUE, A, *layout.ips(index))
+        world.endpoints[id_] = replace(world.endpoints[id_], index=index)
+    change(world.attachments, "web", allow=("forwarding", "dhcp-server"))
+    change(world.endpoints, "web", published=() if network.internal else PORTS)
+    if network.host_access:
+        change(world.attachments, "host", netns_cookie=HOST_NETNS)
+    return world
+
+
+def change(records, name, **fields):
+    records[id_of(name)] = replace(records[id_of(name)], **fields)
+
+
+def far_ends(world):
+    return {
+        at.host_if: None
+        if at.netns_cookie == HOST_NETNS
+        else PeerDevice(
+            "eth0", True, tuple(map(text_ip, world.endpoints[id_].ips)), world.endpoints[id_].mac, 9
+        )
+        for id_, at in world.attachments.items()
+    }
+
+
+def recover(kernel, ends):
+    again = World(hosts={A: HOSTS[A]})
+    again.networks = recovered.networks(kernel, MARK, A, 1)
+    for each in recovered.running_endpoints(kernel, MARK, ends, {}):
+        id_, layout = recovered.endpoint_id(each), Layout.build(BLUE, again.networks[BLUE])
+        again.endpoints[id_] = recovered.endpoint(each, layout, A, 1)
+        again.attachments[id_] = recovered.attachment(each, id_, "boot")
+    return again
+
+
+def web_of(world):
+    return next(each for id_, each in world.endpoints.items() if names.veth(id_) == WEB)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        {},
+        {"driver": "bridge", "mtu": 9000},
+        {"driver": "bridge", "options": {"isolate-ports": "yes"}},
+        {"subnets": (V4, V6), "gateways": ("10.1.0.254",), "vni": 7},
+        {"subnets": (V6,)},
+        {"subnets": (V4, "10.2.0.0/24"), "host_access": True},
+        {"subnets": (V4, V6), "host_access": True, "broadcast": True},
+        {"subnets": (V4, V6), "internal": True},
+        {"subnets": (V4, V6), "options": {"routed": "ipv4,ipv6"}},
+        {"subnets": (V6,), "options": {"default-route": "no"}},
+        {"subnets": (V4, V6), "options": {"routed": "ipv6", "default-route": "no"}},
+        {"subnets": (V4, V6), "options": {"vip": "10.1.0.100,10.1.0.240/29,fd00:1::99"}},
+        {"options": {"encrypted": "yes"}},
+    ],
+    ids=str,
+)
+def test_recovered_records_want_the_same_kernel_and_differ_in_names_alone(asked):
+    world = world_of(**asked)
+    kernel = desired(world.view())
+    again = recover(kernel, far_ends(world))
+    assert desired(again.view()) == kernel
+    assert again.networks == {BLUE: replace(world.networks[BLUE], name="adopted-11111111")}
+    web, was = web_of(again), world.endpoints[id_of("web")]
+    assert {*web.published} == {*was.published} - ({PORTS[1]} if len(web.ips[0]) == 16 else set())
+    assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published, labels_pending=True)
+
+
+def test_what_a_network_allows_is_recovered_as_each_endpoints_own():
+    world = world_of(options={"allow": "router-advertisements"})
+    kernel = desired(world.view())
+    again = recover(kernel, far_ends(world))
+    assert desired(again.view()) == kernel
+    assert all("router-advertisements" in at.allow for at in again.attachments.values())
+
+
+def test_addresses_of_two_indices_and_ports_of_one_family_are_recovered():
+    world = world_of(subnets=(V4, V6))
+    ips, ports = packed("10.1.0.2", "fd00:1::dead:beef"), ("0.0.0.0:80:80/tcp", "[::]:81:80/tcp")
+    change(world.endpoints, "web", ips=ips, published=ports)
+    web = web_of(recover(desired(world.view()), far_ends(world)))
+    assert (web.ips, web.published, web.index, len(web.apart)) == (ips, ports, 2, 2)
+
+
+def test_an_internal_networks_gateway_is_no_containers_address():
+    world = world_of(internal=True, gateways=("10.1.0.254",))
+    change(world.endpoints, "web", ips=packed("10.1.0.1"))
+    kernel = desired(world.view())
+    assert desired(recover(kernel, far_ends(world)).view()) == kernel
+
+
+def test_the_firewall_tells_the_addresses_whatever_a_container_has_given_itself():
+    world = world_of(subnets=(V4, V6))
+    ends = far_ends(world)
+    ends[WEB] = replace(ends[WEB], ips=("10.1.0.77",))
+    assert web_of(recover(desired(world.view()), ends)).ips == world.endpoints[id_of("web")].ips
+
+
+def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_in_the_subnets():
+    world = world_of()
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements = {}
+    ends[WEB] = replace(ends[WEB], ips=("192.168.9.9", "10.1.0.2", "10.1.0.77", "fe80::1"))
+    assert web_of(recover(kernel, ends)).ips == packed("10.1.0.2")
+
+
+@pytest.mark.parametrize(
+    ("far", "row", "runs"),
+    [
+        (None, True, False),
+        (PeerDevice("eth0", False, (), b"", 9), True, False),
+        (PeerDevice("eth0", True, ("10.1.0.2",), b"", 9), False, False),
+        (PeerDevice("eth0", False, ("10.1.0.2",), b"", 9), True, True),
+        (PeerDevice("eth0", True, (), b"", 9), True, True),
+    ],
+    ids=["never moved", "never configured", "no row", "set down", "bridged inside"],
+)
+def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
+    kernel = desired(world_of().view())
+    assert made_by_attach(kernel.links[WEB])
+    if not row:
+        kernel.fdb = {}
+    assert bool(recovered.running_endpoints(kernel, MARK, {WEB: far}, {})) == runs
+
+
+def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
+    world = world_of()
+    kernel, ends = desired(world.view()), far_ends(world)
+    found = recovered.running_endpoints(kernel, MARK, ends, {})
+    kernel.fdb[FdbKey(WEB, b"\2" * 6, "master")] = FdbTarget()
+    kernel.links["first"] = Link("first", "veth", names.alias(MARK, BLUE), 1500)
+    assert len(found) == len(ends)
+    assert recovered.running_endpoints(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
+
+
+def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_address():
+    id_, far = id_of("web"), PeerDevice("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
+    device = names.container_device(id_)
+    kernel = Kernel(
+        links={device: Link(device, "macvlan", names.container_device_alias(MARK, BLUE, id_), 1500)}
+    )
+    assert recovered.running_endpoints(kernel, MARK, {device: replace(far, ips=())}, {7: "eth1"}) == []
+    (found,) = recovered.running_endpoints(kernel, MARK, {device: far}, {7: "eth1"})
+    assert (recovered.endpoint_id(found), found.mac, found.ips) == (id_, far.mac, packed("10.1.0.2"))
+    at = recovered.attachment(found, id_, "boot")
+    assert (at.ifname, at.host_if, at.peer_if, at.parent, at.parent_index) == (
+        "lan0",
+        device,
+        device,
+        "eth1",
+        7,
+    )
+
+
+@pytest.mark.parametrize("lost", ["ports", "elements"])
+def test_isolated_ports_are_told_by_the_firewall_and_by_the_ports(lost):
+    kernel = desired(world_of(driver="bridge", options={"isolate-ports": "yes"}).view())
+    if lost == "ports":
+        kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
+    else:
+        kernel.elements = {}
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].options == {"isolate-ports": "yes"}
+
+
+def test_a_bridge_without_a_subnet_gives_no_network():
+    kernel = desired(world_of().view())
+    kernel.addrs = {}
+    assert recovered.networks(kernel, MARK, A, 1) == {}
+
+
+def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
+    mine, all_ = [HOSTS[A].vtep], [facts.vtep for facts in HOSTS.values()]
+    assert not recovered.had_peers(desired(world_of().view()), mine)
+    world = blue_on_two_hosts()
+    assert world.endpoints[id_of("db")].host == B
+    assert recovered.had_peers(desired(world.view()), all_)
+    world.release("db")
+    assert recovered.had_peers(desired(world.view()), mine)
+    assert not recovered.had_peers(desired(world.view()), all_)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+def test_what_is_recovered_does_not_depend_on_the_order_of_a_dump(flushed):
+    world = world_of(subnets=(V4, V6))
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements = {} if flushed else kernel.elements
+    turned = replace(kernel, elements=dict(reversed(kernel.elements.items())))
+    turned_ends = {name: replace(far, ips=far.ips[::-1]) for name, far in reversed(ends.items())}
+    assert [*recover(turned, turned_ends).endpoints.items()] == [*recover(kernel, ends).endpoints.items()]
+
+
+def test_of_an_address_of_each_family_that_of_ipv4_comes_first():
+    world = world_of(subnets=(V4, V6))
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements, ends[WEB] = {}, replace(ends[WEB], ips=("fd00:1::9", "10.1.0.2"))
+    web = web_of(recover(kernel, ends))
+    assert (web.ips, web.index) == (packed("10.1.0.2", "fd00:1::9"), 2)
+
+
+def test_an_address_beyond_the_indices_is_recovered():
+    world = world_of(subnets=(V6,))
+    change(world.endpoints, "web", ips=packed("fd00:1::dead:beef:1"))
+    assert web_of(recover(desired(world.view()), far_ends(world))).ips == packed("fd00:1::dead:beef:1")
+
+
+@pytest.mark.parametrize(
+    "alias",
+    [names.alias(MARK, BLUE), names.alias("0" * len(MARK), BLUE, id_of("web"))],
+    ids=["network", "cluster"],
+)
+def test_a_device_with_another_mark_is_no_container(alias):
+    world = world_of()
+    kernel = desired(world.view())
+    kernel.links[WEB] = replace(kernel.links[WEB], alias=alias)
+    assert recovered.running_endpoints(kernel, MARK, {WEB: far_ends(world)[WEB]}, {}) == []
+
+
+def test_only_the_pair_with_the_hosts_mac_is_the_hosts_own_endpoint():
+    world = world_of(host_access=True)
+    kernel, db = desired(world.view()), names.veth(id_of("db"))
+    kernel.fdb = {key: target for key, target in kernel.fdb.items() if key.dev != db}
+    (found,) = recovered.running_endpoints(kernel, MARK, dict.fromkeys(far_ends(world)), {})
+    assert (found.own, found.ips) == (True, world.endpoints[id_of("host")].ips)
+
+
+def test_a_port_on_one_address_of_the_host_is_published_as_it_was():
+    world = world_of(subnets=(V4, V6))
+    change(world.endpoints, "web", published=("[2001:db8::1]:80:80/tcp", "192.0.2.1:80:80/tcp"))
+    web = web_of(recover(desired(world.view()), far_ends(world)))
+    assert {*web.published} == {*world.endpoints[id_of("web")].published}
+
+
+@pytest.mark.parametrize("changes", [{"name": "other"}, {"kind": "veth"}, {"alias": ""}], ids=str)
+def test_only_a_bridge_with_its_networks_name_and_mark_gives_a_network(changes):
+    kernel = desired(world_of().view())
+    kernel.links[names.bridge(BLUE)] = replace(kernel.links[names.bridge(BLUE)], **changes)
+    assert recovered.networks(kernel, MARK, A, 1) == {}
+
+
+def test_another_bridge_lends_a_network_nothing_and_does_not_hide_it():
+    kernel = desired(world_of().view())
+    alone = recovered.networks(kernel, MARK, A, 1)
+    bare = Link(names.bridge(RED), "bridge", names.alias(MARK, RED), 1500)
+    port = Link("port", "veth", "", 1500, master=bare.name, port=Port(isolated=True))
+    kernel.links = {bare.name: bare, port.name: port, **kernel.links}
+    assert recovered.networks(kernel, MARK, A, 1) == alone != {}
+
+
+def test_devices_that_have_left_their_bridge_or_lost_their_settings_still_give_a_network():
+    kernel, vxlan = desired(world_of().view()), names.vxlan(BLUE)
+    kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "overlay"
+    kernel.links[vxlan] = replace(kernel.links[vxlan], vxlan=None)
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "bridge"
+
+
+def test_a_default_route_on_the_bridge_is_no_subnet():
+    kernel = desired(world_of().view())
+    kernel.routes[Route(names.bridge(BLUE), bytes(4), packed("10.1.0.1")[0], 0)] = None
+    assert [each.cidr for each in recovered.networks(kernel, MARK, A, 1)[BLUE].subnets] == [V4]
+
+
+def test_each_subnet_of_an_internal_network_gets_a_gateway_that_no_container_has():
+    world = world_of(subnets=(V4, V6), internal=True, gateways=("10.1.0.254", "fd00:1::fe"))
+    change(world.endpoints, "web", ips=packed("10.1.0.1", "fd00:1::1"))
+    subnets = recovered.networks(desired(world.view()), MARK, A, 1)[BLUE].subnets
+    assert [each.gateway for each in subnets] == ["10.1.0.2", "fd00:1::2"]
+
+
+@pytest.mark.parametrize(("short", "fits"), [(3, True), (2, False)])
+def test_virtual_addresses_that_no_record_can_hold_give_no_network(short, fits):
+    """26 addresses: 255 characters with their commas, or 256."""
+    ips = [f"10.1.0.{n}" for n in (*range(1, 2 * short + 2, 2), *range(11, 99, 2))][:26]
+    kernel = desired(world_of(gateways=("10.1.0.254",), options={"routed": "ipv4"}).view())
+    kernel.elements |= firewall.vip_elements(packed(*ips))
+    assert (len(",".join(ips)), BLUE in recovered.networks(kernel, MARK, A, 1)) == (256 - fits, fits)

@@ -1,0 +1,127 @@
+"""What NAT and relays change in the desired state: WireGuard's peers, FDB entries and the members' set."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.plan import desired, firewall, lanroutes, tunnel
+from meshd.core.plan.part import WHY_INDIRECT
+from meshd.core.plan.topology import Topology
+from meshd.core.plan.tunnel import ROUTES, PeerState, Steps, TunnelState
+from meshd.model import HostFacts, text_ip
+from tests.plan_world import BLUE, MARK, A, B, C, blue_on_two_hosts, ip4
+
+HOSTS = {
+    host: HostFacts(name, ip4(address), 4789, 1500, tunnel=name.encode(), tunnel_port=17947)
+    for host, name, address in ((A, "a", "192.168.1.2"), (B, "b", "192.168.1.3"), (C, "c", "192.0.2.1"))
+}
+PUBLIC = ip4("203.0.113.7")
+DIRECT = Topology()
+RELAYED = Topology(True, frozenset({B}), via={B: C}, keepalive=frozenset({B}), relays=frozenset({C}))
+BEHIND_NAT = Topology(True, frozenset({B}), seen_at={B: PUBLIC})
+
+
+def wanted(topology):
+    return tunnel.wanted(A, b"a", 17947, MARK, HOSTS, (), topology)
+
+
+def kernel(want, **b):
+    """Return the state of a kernel that has ``want``, except for these settings of the peer b."""
+    peers = {
+        key: PeerState(b"", one.endpoint, one.port, one.keepalive, 5.0, one.allowed)
+        if one.relayed
+        else PeerState(one.address, one.endpoint, one.port, one.keepalive, 5.0)
+        for key, one in want.peers.items()
+    }
+    peers[b"b"] = replace(peers[b"b"], **b)
+    return TunnelState(want.device, frozenset(ROUTES), peers, want.relayed)
+
+
+def written(want, seen, told=None):
+    """Return the endpoint that is written for each peer that is written at all."""
+    return {key: peer.endpoint for key, peer in tunnel.steps(want, seen, told, deletions=False).peers.items()}
+
+
+def test_a_relayed_peer_is_reached_at_its_address_in_the_relays_prefix():
+    want = wanted(RELAYED)
+    assert (want.peers[b"b"].endpoint, want.peers[b"b"].keepalive) == (tunnel.relayed(C, B), 25)
+    assert want.peers[b"c"].allowed == {(tunnel.address(MARK, C), 128), (tunnel.relay_prefix(C), 80)}
+    assert want.relayed == {tunnel.relayed(C, A)}
+
+
+def test_a_relay_accepts_from_each_peer_only_that_peers_address_in_its_prefix():
+    want = wanted(Topology(True, relays=frozenset({A})))
+    assert want.peers[b"b"].allowed == {(tunnel.address(MARK, B), 128), (tunnel.relayed(A, B), 128)}
+
+
+@pytest.mark.parametrize("topology", [DIRECT, RELAYED, BEHIND_NAT])
+def test_a_restarted_daemon_writes_nothing(topology):
+    want = wanted(topology)
+    assert tunnel.steps(want, kernel(want), None, deletions=True) == Steps()
+
+
+def test_the_endpoint_of_a_peer_behind_nat_is_left_to_wireguard_once_it_has_answered():
+    want, moved = wanted(BEHIND_NAT), wanted(replace(BEHIND_NAT, seen_at={B: ip4("203.0.113.8")}))
+    assert written(moved, kernel(want, port=40001), told=want) == {}
+    assert written(want, kernel(want, endpoint=b"", port=0)) == {b"b": PUBLIC}
+
+
+def test_a_servers_new_address_is_written_although_gossip_came_from_there_before_its_record():
+    heard = wanted(BEHIND_NAT)
+    hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}
+    recorded = tunnel.wanted(A, b"a", 17947, MARK, hosts, (), Topology(True))
+    assert written(recorded, kernel(wanted(DIRECT)), told=heard) == {b"b": PUBLIC}
+
+
+def test_new_allowed_addresses_keep_a_learned_endpoint():
+    before, want = wanted(DIRECT), wanted(Topology(True, relays=frozenset({A})))
+    assert written(want, kernel(before, port=40001), told=before) == {b"b": b"", b"c": b""}
+
+
+@pytest.mark.parametrize(("now", "before"), [(DIRECT, RELAYED), (RELAYED, DIRECT)])
+def test_a_peer_that_a_late_packet_has_moved_back_is_moved_again(now, before):
+    want = wanted(now)
+    seen = kernel(want, endpoint=wanted(before).peers[b"b"].endpoint)
+    assert written(want, seen, told=want) == {b"b": want.peers[b"b"].endpoint}
+
+
+def test_a_peer_may_use_another_relay_only_while_that_host_relays():
+    other = b"\xdd" * 16
+    for relays, endpoints in (({C, other}, {}), ({C}, {b"b": tunnel.relayed(C, B)})):
+        want = wanted(replace(RELAYED, relays=frozenset(relays)))
+        assert written(want, kernel(want, endpoint=tunnel.relayed(other, B)), told=want) == endpoints
+
+
+def test_the_address_at_a_former_relay_is_deleted():
+    before = wanted(RELAYED)
+    assert (
+        tunnel.steps(wanted(DIRECT), kernel(before), before, deletions=False).old_addresses == before.relayed
+    )
+
+
+def test_a_host_beyond_nat_gets_no_clear_text_and_its_address_is_not_a_members():
+    world = blue_on_two_hosts(hosts=HOSTS)
+    (member,) = firewall.member_elements([HOSTS[B].vtep])
+    direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
+    assert member in desired.desired(direct).elements
+    assert HOSTS[B].vtep in {target.dst for target in desired.desired(direct).fdb.values()}
+    assert member not in desired.desired(hidden).elements
+    assert {target.dst for target in desired.desired(hidden).fdb.values()} == {None}
+    assert [each.why for each in desired.desired_parts(hidden)[BLUE].omitted.values()] == [WHY_INDIRECT]
+
+
+def test_a_host_at_another_site_with_this_hosts_address_is_reached_on_an_encrypted_network():
+    world = blue_on_two_hosts(hosts={**HOSTS, B: replace(HOSTS[B], vtep=HOSTS[A].vtep)})
+    world.networks[BLUE] = replace(world.networks[BLUE], options={"encrypted": "yes"})
+    fdb = desired.desired(replace(world.view(), topology=RELAYED)).fdb
+    assert tunnel.address(MARK, B) in {target.dst for target in fdb.values()}
+
+
+def test_an_ipvlan_endpoint_at_another_site_gets_no_route_over_this_lan():
+    world = blue_on_two_hosts(hosts=HOSTS)
+    members = {
+        id_: replace(each, next_hops=(f"{text_ip(HOSTS[each.host].vtep)}/24",))
+        for id_, each in world.endpoints.items()
+    }
+    direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
+    assert [route.via for route in lanroutes.routes(direct, members)] == [HOSTS[B].vtep]
+    assert not lanroutes.routes(hidden, members)

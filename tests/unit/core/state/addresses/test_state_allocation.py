@@ -1,0 +1,422 @@
+"""Which address an endpoint gets, in what order, and what is said where there is none."""
+
+import pytest
+
+from meshd.config import COOLDOWN_S
+from meshd.core.state.addresses.allocation import (
+    BlockView,
+    FreeSpace,
+    NeedBlock,
+    blocks_view,
+    choose,
+    free_space_by_owner,
+    is_running_low,
+)
+from meshd.core.state.addresses.blocks import genesis
+from meshd.core.state.addresses.confirm import Unconfirmed
+from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import pseudo_network_id
+from meshd.core.state.addresses.usage import Usage
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.model import Endpoint, Grant, Item, Kind, Network, Released, Subnet, Version
+
+NET = b"N" * 16
+A, B, C, D = (bytes([letter]) * 16 for letter in b"ABCD")
+NAMES = {A: "host1", B: "host2", C: "host3", D: "host4"}.get
+
+
+class World:
+    """One host's view of one /28: 0 and 15 unusable, gateway 1."""
+
+    def __init__(self, *grants, cidr="10.1.0.0/28", **fields):
+        self.space = Layout.build(
+            NET, Network("blue", "overlay", (Subnet(cidr, "10.1.0.1"),), **fields)
+        ).spaces[0]
+        self.book, self.usage = GrantBook(), Usage()
+        self.genesis = genesis(NET, self.space.size, A, [])
+        self.book.add(self.genesis)
+        for start, size, owner in grants:
+            self.hand(start, size, owner, A, self.genesis.id)
+
+    def hand(self, start, size, owner, donor, parent):
+        item = grant_item(Grant(NET, start, size, owner, donor, parent))
+        assert self.book.add(item)
+        return item.id
+
+    def use(self, *indices):
+        for index in indices:
+            body = Endpoint(NET, A, "web", index, (), bytes(6), "eth0")
+            self.usage.observe(Item(Kind.ENDPOINT, index.to_bytes(16, "big"), Version(1, 1, A), body), 0.0)
+
+    def release(self, index, now):
+        item = Item(
+            Kind.ENDPOINT, index.to_bytes(16, "big"), Version(1, 2, A), Released(NET, index), dead=True
+        )
+        self.usage.observe(item, now)
+
+    def choose(self, me=A, now=1000.0, **args):
+        return choose(self.space, self.book, self.usage, me, now, name_of=NAMES, **args)
+
+
+def test_the_lowest_address_that_was_never_used_comes_first():
+    world = World()
+    assert world.choose() == 2
+    world.use(2, 3)
+    world.release(2, 0.0)
+    assert world.choose() == 4
+
+
+def test_then_the_least_recently_released_that_has_cooled():
+    world = World()
+    world.use(*range(2, 15))
+    world.release(9, 700.0)
+    world.release(5, 800.0)
+    world.release(7, 995.0)
+    assert world.choose() == 9
+    world.use(9)
+    assert world.choose() == 5
+
+
+def test_a_cooling_address_is_the_last_resort_after_every_owner_was_tried():
+    world = World((8, 8, B))
+    world.use(*range(2, 8))
+    world.release(6, 990.0)
+    world.release(4, 995.0)
+    with pytest.raises(NeedBlock) as caught:
+        world.choose()
+    assert caught.value.owners == [B]
+    assert world.choose(tried={B}) == 6
+    assert world.choose(now=990.0 + COOLDOWN_S) == 6
+
+
+def test_reserved_and_excluded_addresses_are_never_chosen():
+    world = World(exclude=("10.1.0.2", "10.1.0.4"))
+    got = []
+    for _ in range(11):
+        got.append(world.choose())
+        world.use(got[-1])
+    assert got == [3, *range(5, 15)]
+    with pytest.raises(Unavailable):
+        world.choose()
+
+
+def test_an_excluded_address_stays_out_even_after_it_was_released():
+    world = World(exclude=("10.1.0.2",))
+    world.use(*range(3, 15))
+    world.release(2, 0.0)
+    with pytest.raises(Unavailable, match="full"):
+        world.choose()
+
+
+def test_automatic_choice_keeps_to_the_ip_range_and_an_explicit_one_need_not():
+    world = World(ip_range=("10.1.0.8/30",))
+    assert world.choose() == 8
+    assert world.choose(want=3) == 3
+
+
+def test_space_that_cannot_be_handed_on_is_used_first():
+    world = World((4, 2, C), (8, 4, B))
+    twice = world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
+    world.book.confirm(twice)
+    assert world.choose(C) == 8
+
+
+def test_space_that_came_back_is_as_it_was_before():
+    world = World((8, 4, B))
+    world.hand(8, 2, A, B, world.book.held_by(NET, B)[0][0])
+    assert world.choose() == 2
+
+
+def test_space_whose_confirmers_have_not_spoken_is_not_used_and_not_asked_for_elsewhere():
+    world = World((8, 4, B), (12, 2, D))
+    twice = world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
+    for want in (None, 9):
+        with pytest.raises(Unconfirmed) as caught:
+            world.choose(C, want=want)
+        assert caught.value.grants == {twice}
+    with pytest.raises(NeedBlock):
+        world.choose(C, tried={C})
+    world.book.confirm(twice)
+    assert world.choose(C, want=9) == 9
+
+
+def test_own_space_alone_is_chosen_from():
+    world = World((8, 4, B), (12, 4, C))
+    assert [world.choose(me) for me in (A, B, C)] == [2, 8, 12]
+
+
+def test_a_host_without_space_is_told_whom_to_ask_most_free_first():
+    world = World((4, 2, B), (8, 8, C))
+    world.use(8, 9, 10)
+    with pytest.raises(NeedBlock) as caught:
+        world.choose(D)
+    need = caught.value
+    assert need.size == 16
+    assert need.owners == [A, C, B]
+    with pytest.raises(NeedBlock) as caught:
+        world.choose(D, tried={A, C})
+    assert caught.value.owners == [B]
+
+
+def test_a_provisional_block_is_used_only_when_no_other_owner_is_left_to_ask():
+    world = World((8, 4, B))
+    world.book.provisional.add(world.book.held_by(NET, B)[0][0])
+    with pytest.raises(NeedBlock):
+        world.choose(B)
+    assert world.choose(B, tried={A}) == 8
+
+
+def test_an_owner_at_the_end_of_a_chain_is_asked_last():
+    world = World((8, 4, B))
+    world.hand(8, 4, C, B, world.book.held_by(NET, B)[0][0])
+    with pytest.raises(NeedBlock) as caught:
+        world.choose(D)
+    assert caught.value.owners == [A, C]
+    with pytest.raises(Unavailable) as failed:
+        world.choose(D, tried={A, C})
+    assert (
+        failed.value.what
+        == "no free address of network blue is reachable: host1 has 9 free, host3 has 4 free"
+    )
+    assert failed.value.hint.endswith(
+        "or bring host1 back; if it is permanently off: meshctl forget host1 --fenced"
+    )
+
+
+def test_a_long_list_of_owners_is_cut_short():
+    world = World((4, 1, B), (5, 1, C), (6, 1, D), (7, 1, b"E" * 16))
+    with pytest.raises(Unavailable) as caught:
+        choose(world.space, world.book, world.usage, b"F" * 16, 0.0, tried={A, B, C, D, b"E" * 16})
+    assert caught.value.what == (
+        "no free address of network blue is reachable: 41414141 has 9 free, 42424242 has 1 free, 43434343 has 1 free, "
+        "and 2 more hosts have free addresses"
+    )
+
+
+def test_a_full_network_says_so():
+    world = World()
+    world.use(*range(2, 15))
+    with pytest.raises(Unavailable) as caught:
+        world.choose()
+    assert caught.value.what == "network blue is full: all 13 addresses are in use"
+
+
+def test_before_the_first_grant_has_arrived_nobody_is_known_to_own_anything():
+    world = World()
+    for args in ({}, {"want": 9}):
+        with pytest.raises(Unavailable, match=r"the owners? of .* not known yet"):
+            choose(world.space, GrantBook(), world.usage, A, 0.0, **args)
+
+
+def test_an_explicit_address_in_own_space_is_taken_even_while_it_cools():
+    world = World()
+    world.use(9)
+    world.release(9, 999.0)
+    assert world.choose(want=9) == 9
+
+
+def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
+    with pytest.raises(NeedBlock) as caught:
+        World((8, 8, B)).choose(want=9)
+    assert (caught.value.owners, caught.value.size) == ([B], 1)
+    assert caught.value.what == "10.1.0.9 of network blue is in a block owned by host2"
+
+
+@pytest.mark.parametrize(
+    ("want", "error", "line"),
+    [
+        (
+            0,
+            BadRequest,
+            "10.1.0.0 of network blue cannot be assigned to an endpoint: it is the subnet's own address",
+        ),
+        (1, BadRequest, "10.1.0.1 of network blue cannot be assigned to an endpoint: it is the gateway"),
+        (
+            15,
+            BadRequest,
+            "10.1.0.15 of network blue cannot be assigned to an endpoint: it is the broadcast address",
+        ),
+        (3, BadRequest, "10.1.0.3 of network blue cannot be assigned to an endpoint: it is excluded"),
+        (4, Conflict, "10.1.0.4 of network blue is in use by endpoint 00000000000000000000000000000004"),
+        (
+            10,
+            Unavailable,
+            "10.1.0.10 of network blue is in a block owned by host2, which did not transfer it",
+        ),
+        (
+            12,
+            Unavailable,
+            "10.1.0.12 of network blue is quarantined: host1 granted it to both host3 and host4",
+        ),
+    ],
+)
+def test_an_explicit_address_that_cannot_be_had_says_why(want, error, line):
+    world = World((8, 4, B), (12, 2, C), (12, 4, D), exclude=("10.1.0.3",))
+    world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
+    world.use(4)
+    with pytest.raises(error) as caught:
+        world.choose(want=want, tried={B})
+    told = caught.value.what
+    assert told in (line, line.replace("host3 and host4", "host4 and host3"))
+    assert not isinstance(caught.value, NeedBlock)
+
+
+def test_quarantined_space_is_chosen_by_nobody():
+    world = World((8, 8, B), (8, 8, C))
+    for me in (B, C):
+        with pytest.raises(NeedBlock) as caught:
+            world.choose(me)
+        assert caught.value.owners == [A]
+
+
+@pytest.mark.parametrize(
+    ("used", "released", "expected"),
+    [((8,), (), False), ((8, 9, 10), (), False), ((8, 9, 10, 11), (), True), ((8, 9, 10), (11,), True)],
+)
+def test_low_water_is_a_quarter_of_own_space_with_cooling_counted_as_taken(used, released, expected):
+    world = World((8, 4, B))
+    world.use(*used)
+    for index in released:
+        world.release(index, 990.0)
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
+
+
+def test_a_host_with_no_automatic_space_is_at_low_water():
+    world = World((8, 4, B), ip_range=("10.1.0.0/29",))
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
+    assert is_running_low(world.space, world.book, world.usage, D, 0.0)
+
+
+def test_reserved_addresses_are_neither_free_nor_taken():
+    world = World((14, 2, B))  # 15 is the broadcast address
+    assert not is_running_low(world.space, world.book, world.usage, B, 0.0)
+    world.use(14)
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
+
+
+def test_holdings_and_blocks_add_up():
+    world = World((4, 4, B), (8, 8, C))
+    world.use(2, 4, 5, 9)
+    assert free_space_by_owner(world.space, world.book, world.usage) == [
+        FreeSpace(C, 6, 6),
+        FreeSpace(B, 2, 2),
+        FreeSpace(A, 1, 1),
+    ]
+    assert blocks_view(world.space, world.book, world.usage) == [
+        BlockView("10.1.0.0/30", A, 1),
+        BlockView("10.1.0.4/30", B, 2),
+        BlockView("10.1.0.8/29", C, 6),
+    ]
+
+
+def test_blocks_that_are_no_prefix_are_cut_into_prefixes_and_quarantine_has_no_owner():
+    world = World((9, 1, B), (12, 2, C), (12, 4, D))
+    assert blocks_view(world.space, world.book, world.usage) == [
+        BlockView("10.1.0.0/29", A, 6),
+        BlockView("10.1.0.8/32", A, 1),
+        BlockView("10.1.0.9/32", B, 1),
+        BlockView("10.1.0.10/31", A, 2),
+        BlockView("10.1.0.12/31", None, 0),
+        BlockView("10.1.0.14/31", D, 1),
+    ]
+
+
+def test_the_first_address_of_a_block_is_used_again_and_a_neighbours_is_not():
+    world = World((8, 2, B))
+    world.use(9)
+    for at, index in enumerate((7, 10, 8)):
+        world.release(index, at)
+    assert world.choose(B) == 8
+
+
+def test_unconfirmed_space_outside_the_range_is_not_waited_for():
+    world = World((8, 4, B), ip_range=("10.1.0.0/29",))
+    world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
+    with pytest.raises(NeedBlock):
+        world.choose(C)
+
+
+def test_an_address_names_its_own_quarantine_and_not_the_one_before():
+    with pytest.raises(Unavailable, match=r"quarantined: .* host4"):
+        World((8, 1, B), (8, 1, C), (9, 1, B), (9, 1, D)).choose(want=9)
+
+
+def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
+    world = World((8, 2, B), (10, 2, B), (12, 2, pseudo_network_id(NET)), (14, 2, B))
+    assert free_space_by_owner(world.space, world.book, world.usage) == [
+        FreeSpace(A, 6, 6),
+        FreeSpace(B, 5, 5),
+    ]
+    assert blocks_view(world.space, world.book, world.usage) == [
+        BlockView("10.1.0.0/29", A, 6),
+        BlockView("10.1.0.8/30", B, 4),
+        BlockView("10.1.0.14/31", B, 1),
+    ]
+
+
+def test_owners_are_ordered_by_what_they_can_give_then_by_what_they_have_then_by_id():
+    world = World((3, 1, D), (4, 1, C), (5, 11, B))
+    world.hand(8, 8, b"E" * 16, B, world.book.held_by(NET, B)[0][0])
+    world.use(2)
+    assert (
+        b"".join(each.owner[:1] for each in free_space_by_owner(world.space, world.book, world.usage))
+        == b"BCDEA"
+    )
+
+
+@pytest.mark.parametrize(
+    ("used", "released", "expected"),
+    [
+        ((9, 10, 11), {9: 990.0}, False),
+        ((9, 10, 11), {12: 0.0}, False),
+        ((8, 9, 10, 11), {}, False),
+        ((9, 10, 11), {8: 990.0}, False),
+        ((9, 10, 11, 12, 13), {}, True),
+        ((9, 10), {12: 990.0, 14: 990.0, 11: 990.0, 2: 990.0}, True),
+    ],
+)
+def test_low_water_counts_no_address_twice_nor_one_that_has_cooled_or_is_excluded(used, released, expected):
+    world = World((8, 5, B), exclude=("10.1.0.8", "10.1.0.13"))
+    for index, at in released.items():
+        world.release(index, at)
+    world.use(*used)
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
+
+
+def test_a_fifth_of_own_space_is_low_water():
+    world = World((8, 5, B))
+    world.use(8, 9, 10, 11)
+    assert is_running_low(world.space, world.book, world.usage, B, 0.0)
+
+
+def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
+    world = World()
+    for holder in (B, C):
+        world.usage.reserve(NET, 9, holder)
+    with pytest.raises(Conflict, match=f"in use by endpoint {C.hex()}"):
+        world.choose(want=9, mine={B})
+    assert world.choose(want=9, mine={B, C}) == 9
+
+
+def test_an_address_of_any_own_block_is_used_again():
+    world = World((4, 1, B), (8, 1, B))
+    world.release(4, 5.0)
+    world.release(8, 0.0)
+    assert world.choose(B) == 8
+
+
+def test_what_cannot_be_handed_on_counts_as_free_beside_what_can():
+    world = World((4, 2, B), (8, 4, C))
+    world.hand(4, 2, C, B, world.book.held_by(NET, B)[0][0])
+    assert FreeSpace(C, 6, 4) in free_space_by_owner(world.space, world.book, world.usage)
+
+
+def test_low_water_counts_over_all_own_blocks():
+    world = World((4, 3, B), (8, 3, B), exclude=("10.1.0.4", "10.1.0.8"))
+    world.use(4, 8, 9)
+    for index in (10, 14, 13, 5):
+        world.release(index, 990.0)
+    assert not is_running_low(world.space, world.book, world.usage, B, 1000.0)
+    world.use(6)
+    assert is_running_low(world.space, world.book, world.usage, B, 1000.0)

@@ -1,0 +1,364 @@
+"""An index and the addresses it stands for, in both families."""
+
+import ipaddress
+
+import pytest
+
+from meshd.core.state.addresses.layout import RANGE_FIRST, Layout
+from meshd.errors import BadRequest
+from meshd.model import Item, Kind, Network, Removed, Subnet, Version
+from tests.support.layout import texts
+
+ID = bytes(range(16))
+V4 = Subnet("10.1.0.0/24", "10.1.0.1")
+V6 = Subnet("fd00:1::/64", "fd00:1::1")
+
+
+def space(*subnets, **fields):
+    return Layout.build(ID, Network("blue", "overlay", subnets, **fields)).spaces[0]
+
+
+def laid(*subnets, **fields):
+    return Layout.build(ID, Network("blue", "overlay", subnets, **fields))
+
+
+def packed(text):
+    return ipaddress.ip_address(text).packed
+
+
+def test_one_index_serves_both_families_v4_first():
+    dual = space(V6, V4)
+    assert dual.size == 256
+    assert dual.ips(9) == (packed("10.1.0.9"), packed("fd00:1::9"))
+    assert texts(dual, 9) == ("10.1.0.9/24", "fd00:1::9/64")
+    assert dual.text(9) == "10.1.0.9"
+
+
+def test_a_network_that_changed_is_laid_out_as_it_is_now():
+    def item(*subnets):
+        return Item(Kind.NETWORK, ID, Version(0, 0, ID), Network("blue", "overlay", subnets))
+
+    before, after = item(V4), item(V4, V6)
+    assert [len(Layout.of(one).ips(9)) for one in (before, after, before, before)] == [1, 2, 1, 1]
+
+
+def test_text_and_packed_addresses_of_either_family_give_the_same_index():
+    dual = laid(V4, V6)
+    assert {
+        dual.index_of(ip) for ip in ("10.1.0.9", packed("10.1.0.9"), "fd00:1::9", packed("fd00:1::9"))
+    } == {9}
+    assert dual.shared_index(dual.parse_requested(["fd00:1::9", "10.1.0.9"])) == 9
+    assert dual.shared_index([]) is None
+
+
+def test_every_index_comes_back_from_its_addresses():
+    dual = laid(V4, V6)
+    assert [dual.shared_index(dual.ips(index)) for index in range(256)] == list(range(256))
+
+
+def test_a_v6_only_network_hands_out_the_first_65536_addresses():
+    only6 = space(V6)
+    assert only6.size == 65536
+    assert only6.text(65535) == "fd00:1::ffff"
+
+
+@pytest.mark.parametrize(
+    ("subnets", "ip", "line"),
+    [
+        ((V4, V6), "10.2.0.9", "10.2.0.9 is not in any subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
+        ((V4, V6), "fd00:2::1", "fd00:2::1 is not in any subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
+        ((V6,), "10.1.0.9", "10.1.0.9 is not in any subnet of network blue (fd00:1::/64)"),
+        ((V6,), "fd00:1::9%eth0", "'fd00:1::9%eth0' is not an IPv4 or IPv6 address"),
+        ((V4,), "9" * 5000, f"'{'9' * 80}' is not an IPv4 or IPv6 address"),
+        ((V4,), "ten", "'ten' is not an IPv4 or IPv6 address"),
+        ((V4,), b"abc", "b'abc' is not an IPv4 or IPv6 address"),
+    ],
+)
+def test_an_address_that_is_no_index_is_refused_naming_the_subnets(subnets, ip, line):
+    with pytest.raises(BadRequest) as caught:
+        laid(*subnets).index_of(ip)
+    assert caught.value.what == line
+
+
+def test_addresses_of_different_indices_or_of_none_are_not_together():
+    dual = laid(V4, V6)
+    assert dual.parse_requested(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
+    assert dual.shared_index([packed("10.1.0.9"), packed("fd00:1::8")]) is None
+    assert [dual.index_of(ip) for ip in ("fd00:1::ff", "fd00:1::100", "fd00:1::dead:beef")] == [
+        255,
+        None,
+        None,
+    ]
+
+
+def test_two_addresses_of_one_family_are_too_many():
+    with pytest.raises(BadRequest) as caught:
+        laid(V4, V6).parse_requested(["10.1.0.9", "10.1.0.10"])
+    assert (
+        "too many addresses (10.1.0.9 and 10.1.0.10): an endpoint has one address per IP family"
+        in caught.value.what
+    )
+    assert caught.value.hint == "give one --ip, or one for IPv4 and one for IPv6"
+
+
+def test_own_address_broadcast_gateways_and_exclusions_are_reserved_with_their_reason():
+    dual = space(V4, Subnet("fd00:1::/64", "fd00:1::5"), exclude=("10.1.0.7", "fd00:1::8", "10.1.0.7"))
+    assert {index: dual.why_reserved(index) for index in dual.reserved} == {
+        0: "the subnet's own address",
+        1: "the gateway",
+        5: "the gateway",
+        7: "excluded",
+        8: "excluded",
+        255: "the broadcast address",
+    }
+    assert dual.why_reserved(6) is None
+    assert dual.usable(0, 256) == 250
+    assert dual.usable(5, 9) == 1
+    assert dual.usable(5, 5) == 0
+
+
+@pytest.mark.parametrize(
+    ("ip", "reason"),
+    [
+        ("10.1.0.0", "the subnet's own address"),
+        ("fd00:1::", "the subnet's own address"),
+        ("10.1.0.255", "the broadcast address"),
+        ("fd00:1::ff", None),
+        ("fd00:1::5", "the gateway"),
+        ("10.1.0.5", None),
+        ("10.1.0.7", "excluded"),
+        ("fd00:1::7", None),
+        ("fd00:1::dead:beef", "excluded"),
+    ],
+)
+def test_an_address_is_reserved_for_itself_and_not_for_what_shares_its_index(ip, reason):
+    dual = laid(V4, Subnet("fd00:1::/64", "fd00:1::5"), exclude=("10.1.0.7", "fd00:1::dead:beef"))
+    assert dual.why_reserved(ip) == reason
+
+
+def test_a_v6_only_network_has_no_broadcast_address():
+    assert space(V6).reserved == (0, 1)
+
+
+def test_a_gateway_beyond_the_index_space_needs_no_reservation():
+    assert space(Subnet("fd00:1::/64", "fd00:1::ffff:ffff")).reserved == (0,)
+
+
+@pytest.mark.parametrize(
+    ("ip_range", "auto"),
+    [
+        ((), (0, 256)),
+        (("10.1.0.64/26",), (64, 128)),
+        (("fd00:1::80/121",), (128, 256)),
+        (("10.1.0.64/26", "fd00:1::60/123"), (96, 128)),
+    ],
+)
+def test_ip_range_bounds_automatic_choice_in_either_family(ip_range, auto):
+    dual = space(V4, V6, ip_range=ip_range)
+    assert dual.auto == auto
+    assert set(range(*dual.auto_part(100, 110))) == set(range(*auto)) & set(range(100, 110))
+    assert laid(V4, V6, ip_range=ip_range).index_of("10.1.0.9") == 9
+
+
+def test_ranges_that_share_no_number_are_refused():
+    with pytest.raises(BadRequest, match="no address lies in every ip-range"):
+        space(V4, V6, ip_range=("10.1.0.64/26", "fd00:1::80/121"))
+
+
+@pytest.mark.parametrize(
+    ("subnets", "line"),
+    [
+        ((), "network blue has no subnet"),
+        (
+            (V4, Subnet("10.2.0.0/24", "10.2.0.1", 128)),
+            "network blue has subnets whose address indices overlap (10.1.0.0/24, 10.2.0.0/24)",
+        ),
+        (
+            (V6, Subnet("fd00:2::/64", "fd00:2::1", 65535)),
+            "network blue has subnets whose address indices overlap (fd00:1::/64, fd00:2::/64)",
+        ),
+        ((Subnet("10.1.0.0/24", "gate"),), "network blue: 'gate' is not an IPv4 or IPv6 address"),
+    ],
+)
+def test_what_cannot_be_laid_out_is_refused(subnets, line):
+    with pytest.raises(BadRequest) as caught:
+        space(*subnets)
+    assert caught.value.what == line
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("subnets", "ip_range", "first", "auto"),
+    [
+        ((V4, V6), ("fd00:1::8000:0/112",), ("10.1.0.0", "fd00:1::8000:0"), 256),
+        ((V4, V6), ("10.1.0.128/25", "fd00:1::8000:0/112"), ("10.1.0.128", "fd00:1::8000:0"), 128),
+        ((V4, V6), ("10.1.0.128/25", "fd00:1::10/124"), ("10.1.0.128", "fd00:1::10"), 16),
+        ((V4, V6), ("fd00:1::ffff:ffff:ffff:fff0/124",), ("10.1.0.0", "fd00:1::ffff:ffff:ffff:fff0"), 16),
+        ((V6,), ("fd00:1::8000:0:0:0/80",), ("fd00:1:0:0:8000::",), 65536),
+        ((V6,), ("fd00:1::8000:0:0:0/120",), ("fd00:1:0:0:8000::",), 256),
+    ],
+)
+def test_a_v6_range_anywhere_in_the_subnet_goes_with_the_first_indices(subnets, ip_range, first, auto):
+    layout = laid(*subnets, ip_range=ip_range, options={RANGE_FIRST: "yes"})
+    (one,) = layout.spaces
+    low, high = one.auto
+    assert (tuple(text.partition("/")[0] for text in texts(one, low)), high - low) == (first, auto)
+    every = {one.ips(index) for index in range(one.start, one.end)}
+    assert len({ips[-1] for ips in every}) == one.size
+    for index in range(one.start, one.end, 5):
+        assert layout.shared_index(one.ips(index)) == index
+        assert all(any(ipaddress.ip_address(ip) in p for p in one.prefixes) for ip in one.ips(index))
+
+
+@pytest.mark.parametrize(
+    ("subnets", "fields", "like"),
+    [
+        ((Subnet("10.1.0.0/22", "10.1.0.1"),), {}, [0, 256, 512, 768]),
+        ((Subnet("10.1.0.0/22", "10.1.0.1"), V6), {}, [0, 256, 512, 768]),
+        ((V4,), {}, [0]),
+        ((V6,), {}, [0]),
+        ((V4, V6), {"ip_range": ("fd00:1::ff00/120",), "options": {RANGE_FIRST: "yes"}}, [0]),
+    ],
+)
+def test_addresses_that_look_like_a_networks_are_not_of_automatic_choice(subnets, fields, like):
+    one = space(*subnets, **fields)
+    assert [index for index in range(one.start, one.end) if one.looks_like_network(index)] == like
+    for start in (one.start, one.start + 1, one.start + 200, one.start + 256):
+        for end in {min(one.end, end) for end in (start, start + 1, start + 56, start + 57, one.end)}:
+            free = [i for i in range(start, end) if i not in like and one.why_reserved(i) is None]
+            assert one.usable(start, end) == len(free)
+
+
+SECOND = Subnet("10.2.0.0/25", "10.2.0.9", 256)
+
+
+def test_each_subnet_has_its_space_and_the_v6_one_goes_with_all_that_it_has_room_for():
+    layout = laid(V4, V6, SECOND, exclude=("10.2.0.7", "fd00:1::108"), ip_range=("10.2.0.64/26",))
+    first, second = layout.spaces
+    assert [(s.start, s.size, s.auto) for s in layout.spaces] == [(0, 256, (0, 256)), (256, 128, (320, 384))]
+    assert texts(second, 300) == ("10.2.0.44/25", "fd00:1::12c/64")
+    assert {index - 256: second.why_reserved(index) for index in second.reserved} == {
+        0: "the subnet's own address",
+        7: "excluded",
+        8: "excluded",
+        9: "the gateway",
+        127: "the broadcast address",
+    }
+    assert 7 not in first.reserved
+    assert layout.shared_index(layout.parse_requested(["10.2.0.44", "fd00:1::12c"])) == 300
+    assert [layout.length_of(packed(ip)) for ip in ("10.1.0.9", "10.2.0.9", "fd00:1::7", "10.9.0.0")] == [
+        24, 25, 64, 32
+    ]  # fmt: skip
+    assert (layout.space_at(300), layout.space_at(255), layout.space_at(384)) == (second, first, None)
+    assert layout.index_of("fd00:1::200") is None
+
+
+def test_a_blocks_part_in_a_space_is_named_by_its_subnet():
+    second = laid(V4, SECOND).spaces[1]
+    assert second.part(0, 512) == (256, 384)
+    assert second.block_text(320, 64) == "10.2.0.64/26"
+
+
+def test_a_removed_network_has_no_layout():
+    with pytest.raises(BadRequest, match="network 00010203 has been removed"):
+        Layout.of(Item(Kind.NETWORK, ID, Version(1, 0, ID), Removed("blue"), dead=True))
+
+
+def test_an_aligned_block_is_named_by_its_prefix():
+    assert space(V4, V6).block_text(64, 32) == "10.1.0.64/27"
+    assert space(V6).block_text(0x100, 256) == "fd00:1::100/120"
+
+
+def test_a_layout_is_kept_until_too_many_are(monkeypatch):
+    one, other = (
+        Item(Kind.NETWORK, id_, Version(0, 0, ID), Network("blue", "overlay", (V4,)))
+        for id_ in (ID, ID[::-1])
+    )
+    monkeypatch.setattr("meshd.core.state.addresses.layout.NETWORKS_KEPT", 1)
+    first = Layout.of(one)
+    assert Layout.of(one) is first
+    Layout.of(other)
+    second = Layout.of(one)
+    assert second is not first
+    monkeypatch.undo()
+    Layout.of(other)
+    assert Layout.of(one) is second
+
+
+def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
+    layout = laid(V4, V6)
+    assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
+    assert layout.parse_requested(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
+    with pytest.raises(BadRequest, match="not in any subnet"):
+        layout.parse_requested(["10.1.0.9", "fd00:2::9"])
+
+
+def test_an_ipv6_subnet_goes_with_the_ipv4_one_that_it_starts_with_and_not_with_an_earlier_one():
+    later = Subnet("fd00:2::/64", "fd00:2::1", 256)
+    assert laid(V4, V6, SECOND, later).ips(300) == (packed("10.2.0.44"), packed("fd00:2::2c"))
+    assert laid(V4, SECOND, later).ips(9) == (packed("10.1.0.9"),)
+
+
+def test_a_subnet_that_was_opened_twice_has_one_space():
+    assert [one.start for one in laid(V4, SECOND, SECOND).spaces] == [0, 256]
+
+
+def test_a_space_outside_the_ipv6_range_gives_nothing_by_itself():
+    assert [one.auto for one in laid(V4, V6, SECOND, ip_range=("fd00:1::100/120",)).spaces] == [
+        (0, 0),
+        (256, 384),
+    ]
+
+
+def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_own_zero():
+    first, second = laid(
+        V4, V6, SECOND, ip_range=("10.1.0.64/26", "fd00:1::8:0/112"), options={RANGE_FIRST: "yes"}
+    ).spaces
+    assert (texts(first, 64)[1], texts(second, 256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
+    assert [index for index in range(256) if first.looks_like_network(index)] == [0, 64]
+    assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)
+
+
+def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last():
+    turned = space(
+        Subnet("fd00:1::/64", "fd00:1::ffff:ffff:ffff:0"),
+        ip_range=("fd00:1::ffff:ffff:ffff:0/112",),
+        options={RANGE_FIRST: "yes"},
+    )
+    assert (turned.reserved, turned.reasons) == ((0,), ("the gateway",))
+    assert space(V4, V6, exclude=("fd00:1::100",)).reserved == (0, 1, 255)
+
+
+def test_spaces_may_be_listed_in_any_order_and_no_two_share_indices():
+    assert [one.start for one in laid(SECOND, V4).spaces] == [256, 0]
+    with pytest.raises(BadRequest, match="indices overlap"):
+        laid(V4, V6, SECOND, Subnet("10.3.0.0/24", "10.3.0.1", 320))
+
+
+def test_an_ipv6_subnet_goes_with_no_space_that_it_has_no_room_for_and_may_have_its_own():
+    layout = laid(V4, Subnet("fd00:1::/120", "fd00:1::1"), SECOND, Subnet("fd00:2::/64", "fd00:2::1", 65536))
+    assert [texts(one, one.start + 5) for one in layout.spaces] == [
+        ("10.1.0.5/24", "fd00:1::5/120"),
+        ("10.2.0.5/25",),
+        ("fd00:2::5/64",),
+    ]
+
+
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize("cidr", ["10.2.0.0/25", "10.2.0.0/26"])
+def test_of_nested_subnets_beside_ipv6_the_outer_one_has_the_space(cidr, step):
+    layout = laid(V4, V6, *(SECOND, Subnet(cidr, "10.2.0.9", 256))[::step])
+    assert [(one.start, one.size) for one in layout.spaces] == [(0, 256), (256, 128)]
+
+
+def test_each_ipv6_subnet_is_turned_to_its_range_and_its_own_address_stays_reserved():
+    second = laid(
+        V4,
+        V6,
+        SECOND,
+        Subnet("fd00:2::/64", "fd00:2::1", 256),
+        ip_range=("fd00:2::10/124", "10.1.0.0/25", "10.2.0.64/26"),
+        options={RANGE_FIRST: "yes"},
+    ).spaces[1]
+    assert (second.auto, texts(second, 320)) == ((320, 336), ("10.2.0.64/25", "fd00:2::10/64"))
+    assert (second.reserved, second.usable(256, 384)) == ((256, 265, 304, 305, 383), 123)

@@ -1,0 +1,110 @@
+"""Who may use an address by itself: what endpoints count as using, and what the grants say."""
+
+import ipaddress
+
+import pytest
+
+from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.singles import (
+    BEYOND,
+    grant_index_of,
+    index_or_hash,
+    occupied_indices,
+    pseudo_network_id,
+    reuse_index,
+    root_grant,
+    split,
+    split_grant,
+    tombstone_index,
+)
+from meshd.core.state.networks import added_subnets
+from meshd.model import NO_PARENT, Endpoint, Grant, Network, Subnet
+
+NET, A, B = b"N" * 16, b"A" * 16, b"B" * 16
+SUBNETS = (Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1"))
+DUAL = Layout.build(NET, Network("blue", "overlay", SUBNETS))
+
+
+def packed(text):
+    return ipaddress.ip_address(text).packed
+
+
+def endpoint(*ips, index, apart=()):
+    return Endpoint(NET, A, "web", index, tuple(map(packed, ips)), bytes(6), "eth0", apart=apart)
+
+
+def test_an_address_is_called_by_its_index_or_by_what_no_index_reaches():
+    assert [index_or_hash(DUAL, ip) for ip in ("10.1.0.16", "fd00:1::10", packed("fd00:1::10"))] == [
+        16,
+        16,
+        16,
+    ]
+    found = {index_or_hash(DUAL, f"fd00:1::{n:x}:0") for n in range(1, 2000)}
+    assert len(found) == 1999
+    assert min(found) >= BEYOND > added_subnets.V6_START + (1 << 56)
+    assert max(found) < 1 << 63, "which records can hold"
+
+
+def test_an_endpoint_uses_its_index_or_each_address_by_itself():
+    assert occupied_indices(endpoint("10.1.0.9", "fd00:1::9", index=9)) == ((NET, 9),)
+    apart = endpoint("10.1.0.10", "fd00:1::10", index=10, apart=(10, 16))
+    singles = [(pseudo_network_id(NET), grant_index_of(packed(ip))) for ip in ("10.1.0.10", "fd00:1::10")]
+    assert {*occupied_indices(apart)} == {(NET, 10), (NET, 16), *singles}
+
+
+def test_an_endpoint_of_single_addresses_is_known_by_one_that_nobody_had_with_its_index():
+    whole = endpoint("10.1.0.9", "fd00:1::9", index=9)
+    apart = endpoint("10.1.0.10", "fd00:1::10", index=10, apart=(10, 16))
+    alone = endpoint("10.1.0.10", index=10, apart=(10,))
+    assert reuse_index(whole) == 9
+    assert reuse_index(apart) == BEYOND | grant_index_of(packed("fd00:1::10"))
+    assert reuse_index(alone) == BEYOND | grant_index_of(packed("10.1.0.10"))
+
+
+def test_single_addresses_begin_with_the_creator_and_its_successors_whoever_works_it_out():
+    book = GrantBook()
+    assert root_grant(book, NET) is None
+    with pytest.raises(ValueError, match="only the owner"):
+        split(book, NET, 16, A)
+    first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
+    assert book.add(first)
+    found = root_grant(book, NET)
+    assert book.add(found)
+    assert book.owner_of(pseudo_network_id(NET), grant_index_of(packed("fd00:1::dead:beef"))) == A
+    assert book.successors(pseudo_network_id(NET)) == (B,)
+
+
+def test_a_parted_index_is_nobodys_for_good():
+    book = GrantBook()
+    first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
+    assert book.add(first)
+    assert split_grant(book, NET, 16) is None
+    grant = split(book, NET, 16, A)
+    assert book.add(grant)
+    assert split_grant(book, NET, 16) == grant.id
+    assert split_grant(book, NET, 17) is None
+    assert all(not block.start <= 16 < block.end for block in book.owned(NET, A))
+    assert book.confirmers(grant.id) == {B}
+    for host in (A, B):
+        with pytest.raises(ValueError, match="only the owner"):
+            split(book, NET, 16, host)
+
+
+def test_where_single_addresses_are_filed_is_fixed_for_all_versions():
+    singles = bytes.fromhex("0395b0f27e126d23f3b94be70d08a512")
+    assert (pseudo_network_id(NET), grant_index_of(packed("10.1.0.9"))) == (singles, 0x218180895F6F6B18)
+    assert [tombstone_index(NET, known) for known in (9, 2**62, 2**62 + 9)] == [
+        (NET, 9),
+        (singles, 0),
+        (singles, 9),
+    ]
+    book = GrantBook()
+    book.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
+    assert root_grant(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)
+
+
+def test_of_single_addresses_of_one_index_an_endpoint_is_known_by_the_first():
+    assert (
+        reuse_index(endpoint("10.1.0.9", "fd00:1::9", index=9, apart=(9, 9))) == BEYOND | 0x218180895F6F6B18
+    )

@@ -1,0 +1,267 @@
+"""Subnets that are added to a network: what may be added, who may add, and what two additions that contradict give."""
+
+import ipaddress
+import itertools
+
+import msgspec
+import pytest
+
+from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis
+from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
+from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.networks.added_subnets import V4_START, plan_addition, space_size, with_added_subnets
+from meshd.core.state.networks.subnets import parse_subnets
+from meshd.errors import BadRequest
+from meshd.model import NO_PARENT, Grant, Network, Subnet
+from tests.support.layout import texts
+
+NET = b"N" * 16
+A, B, C = (bytes([letter]) * 16 for letter in b"ABC")
+V4 = Subnet("10.1.0.0/24", "10.1.0.1")
+V6 = Subnet("fd00:1::/64", "fd00:1::1")
+GENESIS = Grant(NET, 0, 256, A, A, NO_PARENT)
+
+
+def blue(*subnets, **fields):
+    return Network("blue", "overlay", subnets or (V4,), **fields)
+
+
+def plan(network, *texts, gateways=()):
+    return plan_addition(NET, network, parse_subnets(texts, "add-subnet"), gateways)
+
+
+def opening(*texts, after=GENESIS, network=None, owner=A, **changed):
+    opens = plan(network or blue(), *texts)
+    grant = Grant(NET, opens[0].start, space_size(opens), owner, owner, grant_id(after), opens=opens)
+    return msgspec.structs.replace(grant, **changed)
+
+
+def book_of(*grants):
+    book = GrantBook()
+    for grant in grants:
+        assert book.add(grant_item(grant))
+    return book
+
+
+def owner(book, ip, network):
+    return book.owner_of(NET, Layout.build(NET, network).index_of(ip))
+
+
+def test_an_added_v4_subnet_is_a_space_of_its_own_and_shares_the_v6_one():
+    network = blue(V4, V6)
+    opens = plan(network, "10.2.0.0/24", gateways=("10.2.0.254",))
+    start = V4_START + int(ipaddress.ip_address("10.2.0.0"))
+    assert opens == (Subnet("10.2.0.0/24", "10.2.0.254", start),)
+    layout = Layout.build(
+        NET, with_added_subnets(network, [Grant(NET, start, 256, A, A, NO_PARENT, opens=opens)])
+    )
+    assert [space.start for space in layout.spaces] == [0, start]
+    assert texts(layout.spaces[1], start + 5) == ("10.2.0.5/24", "fd00:1::100:a02:5/64")
+    assert layout.index_of("fd00:1::100:a02:5") == layout.index_of("10.2.0.5")
+
+
+def test_a_pair_goes_together_and_a_v6_only_network_grows_by_v6():
+    (four, six) = plan(blue(V4, V6), "fd00:2::/120", "10.2.0.0/24")
+    assert (four.cidr, six.cidr) == ("10.2.0.0/24", "fd00:2::/120")
+    assert four.start == six.start
+    (alone,) = plan(blue(V6), "fd00:2::/64")
+    assert alone.start % 2**24 == 0
+    assert space_size((alone,)) == 65536
+
+
+@pytest.mark.parametrize(
+    ("network", "texts", "line"),
+    [
+        (blue(V4, V6), ("fd00:2::/64",), "subnet fd00:2::/64 needs a matching IPv4 subnet, because network blue has IPv4 addresses"),
+        (blue(V4, Subnet("fd00:1::/120", "fd00:1::1")), ("10.2.0.0/24",), "subnet 10.2.0.0/24 needs a matching IPv6 subnet, because network blue has IPv6 addresses"),
+        (blue(), ("10.2.0.0/24", "10.3.0.0/24"), "cannot add 2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
+        (blue(), ("10.2.0.0/24", "fd00:2::/124"), "subnet fd00:2::/124 has fewer addresses than 10.2.0.0/24"),
+        (blue(*(Subnet(f"10.{n}.0.0/30", f"10.{n}.0.1", 4 * n) for n in range(16))), ("10.99.0.0/24",), "network blue has 16 subnets; the limit is 16"),
+        (blue(), (), "no subnet was specified"),
+    ],
+)  # fmt: skip
+def test_what_cannot_be_added_is_refused(network, texts, line):
+    with pytest.raises(BadRequest) as caught:
+        plan(network, *texts)
+    assert caught.value.what == line
+
+
+def test_a_grant_that_opens_a_subnet_gives_its_space_to_the_creator_to_hand_on():
+    root = opening("10.2.0.0/24")
+    network = with_added_subnets(blue(), [root])
+    space = Layout.build(NET, network).spaces[1]
+    dealt = distribute_initial_blocks(grant_item(root), space, [A, B])
+    book = book_of(GENESIS, root, *(item.body for item in dealt))
+    assert (owner(book, "10.2.0.5", network), owner(book, "10.2.0.200", network)) == (A, B)
+    assert owner(book, "10.1.0.5", network) == A
+    assert [block.depth for block in book.owned(NET, A)] == [0, 0]
+    assert [block.depth for block in book.owned(NET, B)] == [1]
+    assert not book.quarantined(NET)
+
+
+def test_added_subnets_stay_in_the_order_of_their_addition_whatever_order_their_grants_came_in():
+    first = opening("10.9.0.0/24")
+    second = opening("10.2.0.0/24", after=first)
+    third = opening("10.5.0.0/24", after=second)
+    for order in itertools.permutations((GENESIS, first, second, third)):
+        book = book_of(*order)
+        assert book.opened(NET) == [first, second, third]
+        assert book.last_root(NET) == (grant_id(third), third)
+    assert book_of(first, second).opened(NET) == []
+    assert book_of(first).last_root(NET) is None
+
+
+@pytest.mark.parametrize(
+    ("grant", "why"),
+    [
+        (opening("10.2.0.0/24", owner=B), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", owner=B, donor=A), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", opens=(Subnet("ten", "10.2.0.1", 5),)), "it adds an invalid subnet"),
+        (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.3.0.1", 5),)), "its gateway is in another subnet"),
+        (opening("10.2.0.0/24", start=0), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", donor=B), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", start=0, parent=NO_PARENT), "root grant not written by the network's creator"),
+        (opening("10.2.0.0/24", start=512, opens=(Subnet("10.2.0.0/24", "10.2.0.1", 512),)), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", size=512), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.2.0.1", 7),)), "its address space does not match its subnets"),
+    ],
+)  # fmt: skip
+def test_a_grant_that_may_not_open_what_it_says_counts_for_nobody(grant, why):
+    book = book_of(GENESIS, grant)
+    assert book.invalid == {grant_id(grant): why}
+    assert book.opened(NET) == []
+
+
+def test_only_a_root_is_followed_by_a_grant_that_opens():
+    dealt = Grant(NET, 128, 128, A, A, grant_id(GENESIS))
+    book = book_of(GENESIS, dealt, opening("10.2.0.0/24", after=dealt))
+    assert book.opened(NET) == []
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (("10.2.0.0/24",), ("10.2.0.0/23",)),
+        (("10.2.0.0/24", "fd00:2::/64"), ("10.3.0.0/24", "fd00:2::/64")),
+        (("10.2.0.0/24", "fd00:2::/48"), ("10.3.0.0/24", "fd00:2:0:1::/64")),
+    ],
+)
+def test_overlapping_subnets_of_a_cloned_creator_are_given_to_nobody_and_named(one, other):
+    """Whatever order the grants came in, those that hand the space on included."""
+    first, second = opening(*one), opening(*other)
+    dealt = Grant(NET, first.start + 128, 64, B, A, grant_id(first))
+    grants = (GENESIS, first, second, dealt)
+    for order in itertools.permutations(grants):
+        book = book_of(*order)
+        for grant in (first, second):
+            assert book.owner_of(NET, grant.start) is None
+            assert book.owner_of(NET, grant.start + 130) is None
+            assert book.owner_of(NET, grant.start + grant.size - 1) is None
+        assert not book.owned(NET, B)
+        assert book.owner_of(NET, 5) == A
+        found = [
+            each for each in book.quarantined(NET) if set(each.grants) == {grant_id(first), grant_id(second)}
+        ]
+        assert [each.donor for each in found] == [A]
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (("10.2.0.0/24",), ("10.2.0.0/23",)),
+        (("10.2.0.0/24", "fd00:2::/64"), ("10.2.0.128/25", "fd00:3::/64")),
+        (("fd00:2::/64",), ("fd00:2::/48",)),
+    ],
+)
+def test_a_network_goes_on_though_its_cloned_creator_opened_one_subnet_in_another(one, other):
+    own = blue(V6) if ":" in one[0] else blue()
+    grants = [opening(*texts, network=own) for texts in (one, other)]
+    for order in (grants, grants[::-1]):
+        layout = Layout.build(NET, with_added_subnets(own, order))
+        assert len(layout.spaces) == 2
+        for grant in grants:
+            last = ipaddress.ip_network(grant.opens[0].cidr)[100]
+            index = layout.index_of(str(last))
+            assert index - grant.start == 100, "each address has the index that its endpoint was given"
+            assert last.packed in layout.ips(index)
+
+
+def test_other_subnets_of_a_creator_that_forgot_are_no_contradiction():
+    book = book_of(GENESIS, opening("10.2.0.0/24"), opening("10.3.0.0/24"))
+    assert len(book.opened(NET)) == 2
+    assert not book.quarantined(NET)
+
+
+def test_a_grant_that_opens_nothing_has_the_id_that_it_always_had():
+    assert grant_id(GENESIS).hex() == "24f3e2ef9299c9cd1fd2713895869ae1"
+
+
+def test_a_genesis_grant_covers_all_spaces_of_a_network_made_with_several_subnets():
+    network = blue(V4, Subnet("10.2.0.0/25", "10.2.0.1", 256))
+    layout = Layout.build(NET, network)
+    root = genesis(NET, layout.end, A, [A, B])
+    dealt = [item for space in layout.spaces for item in distribute_initial_blocks(root, space, [A, B])]
+    book = book_of(root.body, *(item.body for item in dealt))
+    assert [owner(book, ip, network) for ip in ("10.1.0.9", "10.1.0.209", "10.2.0.9", "10.2.0.109")] == [
+        A,
+        B,
+        A,
+        B,
+    ]
+
+
+def test_the_place_and_the_id_of_an_added_subnet_are_fixed_for_all_versions():
+    grant = opening("fd00:2::/64", network=blue(V6))
+    assert (grant.start, grant_id(grant).hex()) == (0x10F961D45E000000, "1cb20a617cb9850ab31cebc695de0c8d")
+
+
+def test_a_pair_has_as_many_indices_as_its_ipv4_subnet():
+    assert space_size(plan(blue(), "10.2.0.0/15", "fd00:2::/64")[::-1]) == 2**17
+
+
+@pytest.mark.parametrize(
+    ("changed", "why"),
+    [
+        ({"gateway": "fd00:3::1"}, "its gateway is in another subnet"),
+        ({"start": 0}, "its address space does not match its subnets"),
+    ],
+)
+def test_both_subnets_of_a_pair_are_checked(changed, why):
+    four, six = plan(blue(), "10.2.0.0/24", "fd00:2::/64")
+    grant = opening("10.2.0.0/24", opens=(four, msgspec.structs.replace(six, **changed)))
+    assert book_of(GENESIS, grant).invalid == {grant_id(grant): why}
+
+
+def test_of_added_subnets_only_those_that_overlap_are_named_with_what_they_share():
+    first = opening("10.2.0.0/23")
+    other = opening("10.3.0.0/24", after=first)
+    inner = opening("10.2.1.0/24", after=other)
+    book = book_of(GENESIS, first, other, inner)
+    assert [(each.start, each.size) for each in book.quarantined(NET)] == [(inner.start, 256)]
+    assert [book.owner_of(NET, grant.start) for grant in book.opened(NET)] == [None, A, None]
+    assert book.genesis(NET) == GENESIS
+
+
+def test_all_that_a_grant_says_of_each_subnet_is_in_its_id():
+    grant, replace = opening("10.2.0.0/24", "fd00:2::/64"), msgspec.structs.replace
+    four, six = grant.opens
+    others = (six, replace(six, cidr="fd00:2::/63"), replace(six, gateway="fd00:2::9"), replace(six, start=1))
+    assert len({grant_id(replace(grant, opens=(four, other))) for other in others}) == 4
+
+
+@pytest.mark.parametrize(
+    "cidrs", [("10.2.0.0/24", "10.3.0.0/24", "10.4.0.0/24"), ("10.2.0.0/24", "10.2.0.0/23", "10.2.0.0/22")]
+)
+def test_each_pair_of_overlapping_subnets_is_named_once_and_alike_on_all_hosts(cidrs):
+    grants = sorted((opening(cidr, f"fd00:2::/{64 - n}") for n, cidr in enumerate(cidrs)), key=grant_id)
+    for order in (grants, grants[::-1]):
+        book = book_of(GENESIS, *order)
+        pairs = sorted(each.grants for each in book.quarantined(NET))
+        assert pairs == [*itertools.combinations(map(grant_id, grants), 2)]
+        assert [block.start for block in book.owned(NET, A)] == [0]
+        assert (book.genesis(NET), book.opened(NET)) == (GENESIS, grants)
+
+
+def test_a_network_gets_every_subnet_of_every_grant():
+    pair, single = opening("10.2.0.0/24", "fd00:2::/64"), opening("10.3.0.0/24")
+    assert with_added_subnets(blue(), [pair, single]).subnets == (V4, *pair.opens, *single.opens)

@@ -1,0 +1,124 @@
+"""What ``docker network create`` asks for, and whether a network that is there fits."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.state.networks.docker import CreateArguments, check_kind, check_matches, read, record_id
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import BadRequest, Conflict
+from meshd.model import Network, Subnet
+
+V4 = Subnet("10.1.0.0/24", "10.1.0.1")
+BLUE = Network("blue", "overlay", (V4,), vni=7, mtu=1450)
+YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vepa"})
+
+
+@pytest.mark.parametrize(
+    ("network", "asked", "words"),
+    [
+        (BLUE, {"driver": "bridge"}, "driver is overlay, not bridge"),
+        (BLUE, {"driver": "macvlan"}, "driver is overlay, not macvlan"),
+        (YARD, {}, "driver is macvlan, not overlay"),
+        (BLUE, {"mtu": 1400}, "mtu is 1450, not 1400"),
+        (BLUE, {"vni": 1}, "vni is 7, not 1"),
+        (BLUE, {"host_access": True}, "host-access is no, not yes"),
+        (BLUE, {"broadcast": True}, "broadcast is no, not yes"),
+        (BLUE, {"options": {"encrypted": ""}}, "encrypted is no, not yes"),
+        (YARD, {"driver": "macvlan", "mode": "vepa"}, "parent is eth0, not unset"),
+        (YARD, {"driver": "macvlan", "parent": "eth0"}, "mode is vepa, not bridge"),
+    ],
+)
+def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, words):
+    with pytest.raises(Conflict) as caught:
+        check_kind(network, NetworkRequest("n", **asked))
+    assert caught.value.what == f"network {network.name} already has subnet 10.1.0.0/24; its {words}"
+    assert ("another LAN" in caught.value.hint) == words.startswith("parent")
+
+
+@pytest.mark.parametrize("option", ["host-access", "broadcast", "encrypted"])
+def test_a_switch_that_is_turned_off_does_not_fit_a_network_that_has_it_on(option):
+    network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
+    with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
+        check_kind(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
+
+
+V6 = Subnet("fd00:1::/64", "fd00:1::1")
+
+
+def test_what_docker_leaves_open_or_says_alike_fits():
+    rich = replace(
+        BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "x"}
+    )
+    check_kind(rich, NetworkRequest("n"))
+    check_kind(
+        rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
+    )
+    check_kind(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
+    check_matches(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
+    for network in (rich, BLUE):
+        check_matches(network, CreateArguments("id", {}, (V4,)))
+
+
+@pytest.mark.parametrize(
+    ("network", "wanted", "words"),
+    [
+        (replace(BLUE, removing=True), {}, "is being removed"),
+        (BLUE, {"subnets": (V4, V6)}, "but Docker would use fd00:1::/64"),
+        (BLUE, {"subnets": (Subnet(V4.cidr, "10.1.0.9"),)}, "is 10.1.0.1 on every host, not 10.1.0.9"),
+        (BLUE, {"internal": True}, "is not internal"),
+        (BLUE, {"ipv6": True}, "has no IPv6 subnet"),
+    ],
+)
+def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, words):
+    with pytest.raises(Conflict, match=words):
+        check_matches(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
+
+
+@pytest.mark.parametrize(
+    ("options", "wanted", "asked"),
+    [
+        ({}, {"aux": ("10.1.0.9",), "internal": True}, {"exclude": ("10.1.0.9",), "internal": True}),
+        ({"mtu": "1400", "vni": "16777215"}, {"ipv6": True}, {"mtu": 1400, "vni": 16777215, "ipv6": True}),
+        ({"com.docker.network.driver.mtu": "1400"}, {}, {"mtu": 1400}),
+        ({"host-access": "yes", "broadcast": "false"}, {}, {"host_access": True}),
+        ({"host-access": "no", "broadcast": "true"}, {}, {"broadcast": True}),
+        (
+            {"driver": "ipvlan", "parent": "eth0", "mode": "l3"},
+            {},
+            {"driver": "ipvlan", "parent": "eth0", "mode": "l3"},
+        ),
+        ({"encrypted": "true"}, {}, {"options": {"encrypted": "yes"}}),
+    ],
+)
+def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
+    assert read(
+        CreateArguments("0123456789ABCDEF", options, (V4, Subnet(V6.cidr, "")), **wanted)
+    ) == NetworkRequest(
+        "0123456789ab",
+        subnets=(V4.cidr, V6.cidr),
+        gateways=(V4.gateway,),
+        labels={"com.docker.network.id": "0123456789ABCDEF"},
+        **asked,
+    )
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("speed", "9"), ("broadcast", "2"), ("mtu", "-1"), ("mtu", "²"), ("vni", "1" * 10)]
+)
+def test_an_unknown_option_or_value_is_refused_by_name(key, value):
+    with pytest.raises(BadRequest, match=f"option {key} "):
+        read(CreateArguments("id", {key: value}, (V4,)))
+
+
+def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
+    assert record_id("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
+    assert read(CreateArguments("-", {}, ())).name == "27c7367e70a1"
+    assert read(CreateArguments("a/b", {}, ())).name == record_id("a/b").hex()[:12]
+
+
+def test_each_subnet_keeps_dockers_gateway():
+    assert read(CreateArguments("id", {}, (V4, V6))).gateways == ("10.1.0.1", "fd00:1::1")
+
+
+def test_a_record_without_a_mode_has_its_drivers_default():
+    check_kind(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))

@@ -1,0 +1,41 @@
+"""What of a packet WireGuard and VXLAN leave to containers, and how the option is written."""
+
+import pytest
+
+from meshd.core.state.networks.encrypted import overlay_needs, overlay_overhead, tunnel_room
+from meshd.core.state.networks.request import normalise_switches
+
+V4, V6 = bytes(4), bytes(16)
+
+
+@pytest.mark.parametrize(
+    ("underlay", "address", "mtu"),
+    [(1500, V4, 1370), (1500, V6, 1338), (9000, V4, 8858), (1420, V4, 1290), (1419, V4, 1274)],
+)
+def test_a_container_gets_what_fits_without_fragments(underlay, address, mtu):
+    assert underlay - overlay_overhead(underlay, address, encrypted=True) == mtu
+    in_tunnel = mtu + 70
+    assert in_tunnel % 16 == 0, "a host with a wider underlay fills packets up to 16 bytes"
+    assert in_tunnel + (60 if address == V4 else 80) <= underlay
+    assert tunnel_room(underlay, address) == in_tunnel
+    assert underlay - 16 < overlay_needs(mtu, address, encrypted=True) <= underlay
+
+
+def test_a_network_in_clear_pays_for_vxlan_alone():
+    assert [overlay_overhead(1500, address, encrypted=False) for address in (V4, V6)] == [50, 70]
+    assert [overlay_needs(1450, address, encrypted=False) for address in (V4, V6)] == [1500, 1520]
+
+
+@pytest.mark.parametrize(
+    ("said", "meant"),
+    [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", None), ("false", None), ("aes", "aes")],
+)
+def test_the_option_has_one_spelling_in_records(said, meant):
+    assert normalise_switches({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
+        {"encrypted": meant} if meant else {}
+    )
+    assert normalise_switches({}) == {}
+
+
+def test_a_packet_needs_room_for_wireguards_padding():
+    assert [overlay_needs(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [1484, 1500, 1500]

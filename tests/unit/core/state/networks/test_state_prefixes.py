@@ -1,0 +1,104 @@
+"""What a new prefix would meet is found whatever is taken, and costs no look at the rest."""
+
+import ipaddress
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.core.state.networks.prefixes import (
+    Prefixes,
+    UsedPrefix,
+    find_overlap,
+    free_from,
+    parse_used_prefix,
+)
+
+
+def net(text):
+    return ipaddress.ip_network(text)
+
+
+few = st.tuples(st.integers(0, 255), st.integers(24, 32)).map(
+    lambda one: ipaddress.ip_network((0x0A000000 + one[0], one[1]), strict=False)
+)
+
+
+@given(st.lists(few, max_size=12), st.lists(few, max_size=6), few)
+def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, wanted):
+    taken = Prefixes(UsedPrefix(prefix, str(prefix)) for prefix in [*kept, *gone])
+    for prefix in gone:
+        taken.remove(UsedPrefix(prefix, str(prefix)))
+    found = taken.overlapping(wanted)
+    assert (found is not None) == any(wanted.overlaps(prefix) for prefix in kept)
+    assert found is None or (found.prefix in kept and found.prefix.overlaps(wanted))
+    if found is not None:
+        end = taken.free_from(found)
+        behind = ipaddress.ip_network((end, 32))
+        assert not any(behind.overlaps(prefix) for prefix in kept)
+        inside = range(int(found.prefix.network_address), end)
+        assert all(any(net((at, 32)).overlaps(prefix) for prefix in kept) for at in inside)
+
+
+def test_the_families_are_apart_and_each_has_its_words():
+    known = [Prefixes([UsedPrefix(net("10.0.0.0/16"), "a"), UsedPrefix(net("fd00::/64"), "b")])]
+    known.append(Prefixes([UsedPrefix(net("10.1.0.0/24"), "c")]))
+    assert find_overlap(net("10.1.0.0/16"), known).what == "c"
+    assert find_overlap(net("fd00::/48"), known).what == "b"
+    assert find_overlap(net("10.2.0.0/16"), known) is None
+
+
+def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
+    first, second = UsedPrefix(net("10.0.0.0/24"), "one"), UsedPrefix(net("10.0.0.0/24"), "other")
+    taken = Prefixes([first, second])
+    taken.remove(first)
+    assert taken.overlapping(net("10.0.0.0/8")) == second
+    taken.remove(second)
+    assert taken.overlapping(net("10.0.0.0/8")) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "prefix"),
+    [
+        ("10.0.0.0/8", "10.0.0.0/8"),
+        ("10.1.2.3/8", "10.0.0.0/8"),
+        ("192.0.2.7", "192.0.2.7/32"),
+        ("0.0.0.0/0", None),
+        ("::/0", None),
+        ("nonsense", None),
+        ("", None),
+    ],
+)
+def test_default_routes_and_nonsense_take_nothing(text, prefix):
+    found = parse_used_prefix(text, "route")
+    assert found == (UsedPrefix(net(prefix), "route") if prefix else None)
+
+
+def prefixes(*texts):
+    return Prefixes(UsedPrefix(net(text), text) for text in texts)
+
+
+def test_the_largest_around_a_prefix_is_named_and_a_neighbour_is_not():
+    taken = prefixes("10.1.1.0/24", "10.1.0.0/16")
+    assert taken.overlapping(net("10.1.1.128/25")).what == "10.1.0.0/16"
+    assert taken.overlapping(net("10.0.0.0/16")) is None
+
+
+def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
+    taken = [
+        prefixes("10.0.0.0/25"),
+        prefixes("10.0.0.0/24", "10.0.2.0/24", "10.0.1.0/24", "10.0.0.64/26", "10.0.4.0/24"),
+    ]
+    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
+    taken[1].remove(UsedPrefix(net("10.0.1.0/24"), "10.0.1.0/24"))
+    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
+    assert taken[1].overlapping(net("10.0.1.128/25")) is None
+    assert taken[1].overlapping(net("10.0.2.128/25")).what == "10.0.2.0/24"
+
+
+def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_named():
+    taken = prefixes("10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24")
+    taken.add(UsedPrefix(net("10.0.2.0/24"), "later"))
+    for text in ("10.0.0.0/24", "10.0.1.0/24"):
+        taken.remove(UsedPrefix(net(text), text))
+    assert {taken.overlapping(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}

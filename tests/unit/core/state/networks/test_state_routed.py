@@ -1,0 +1,57 @@
+import ipaddress
+
+import pytest
+
+from meshd.core.state.networks.routed import check, families, parse, part_of_a_lan
+from meshd.errors import BadRequest
+from meshd.model import HostFacts
+
+V4, V6 = "10.1.0.0/24", "2001:db8:77::/64"
+
+
+def test_families_are_read_in_any_order():
+    assert parse("ipv6") == {16}
+    assert parse("ipv6 , ipv4") == {4, 16}
+    assert families({"routed": "ipv4"}) == {4}
+    assert families({"allow": "forwarding"}) == frozenset()
+
+
+@pytest.mark.parametrize("text", ["", "yes", "ipv6,", "ipv6;ipv4"])
+def test_what_is_no_family_is_refused(text):
+    with pytest.raises(BadRequest) as refused:
+        parse(text)
+    assert refused.value.hint == "use ipv6, ipv4 or ipv4,ipv6"
+
+
+@pytest.mark.parametrize(
+    ("asked", "subnets", "internal", "words"),
+    [
+        ("ipv6", (), False, "--subnet"),
+        ("ipv6", (V4,), False, "IPv6 subnet"),
+        ("ipv4,ipv6", (V6,), False, "IPv4 subnet"),
+        ("ipv6", (V6,), True, "omit one of the two options"),
+    ],
+)
+def test_what_nobody_could_answer_is_refused(asked, subnets, internal, words):
+    with pytest.raises(BadRequest) as refused:
+        check({"routed": asked}, subnets, internal=internal)
+    assert words in refused.value.hint
+
+
+def test_what_has_a_subnet_is_taken():
+    check({"routed": "ipv6"}, (V4, V6), internal=False)
+    check({}, (), internal=True)
+
+
+def test_a_part_of_what_the_hosts_lan_has_may_be_the_containers():
+    routes = ("2001:db8::/32", V6, "10.0.0.0/8", "0.0.0.0/0", "rubbish")
+    host = HostFacts("host1", bytes(4), 4789, 1500, routes=routes)
+    subnets = [ipaddress.ip_network(cidr) for cidr in (V4, V6)]
+    assert part_of_a_lan(host, subnets, frozenset()).routes == routes
+    assert part_of_a_lan(host, subnets, frozenset({16})).routes == (V6, "10.0.0.0/8", "0.0.0.0/0", "rubbish")
+    assert part_of_a_lan(host, subnets, frozenset({4, 16})).routes == (V6, "rubbish")
+
+
+def test_a_route_elsewhere_stays_and_one_with_host_bits_is_read():
+    host = HostFacts("host1", bytes(4), 4789, 1500, routes=("10.2.0.0/16", "10.1.0.5/16"))
+    assert part_of_a_lan(host, [ipaddress.ip_network(V4)], frozenset({4})).routes == ("10.2.0.0/16",)

@@ -1,0 +1,33 @@
+"""The results of health checks in an endpoint's record."""
+
+from itertools import product
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.state.checkresults import Result, keep_only, result, with_results
+from meshd.model import Endpoint
+
+BLANK = Endpoint(b"n" * 16, b"h" * 16, "web1", 0, (), bytes(6), "eth0")
+
+
+@pytest.mark.parametrize("results", [*product(Result, Result)])
+def test_each_familys_result_is_read_back_and_earlier_versions_see_the_first(results):
+    before = with_results(BLANK, {"web", "db"}, [Result.PASSING, Result.FAILING])
+    endpoint = with_results(before, {"web"}, results)
+    assert (result(endpoint, "web", 4), result(endpoint, "web", 6)) == results
+    assert ("web" in endpoint.passing) == (results[0] is Result.PASSING)
+    assert ("web" in endpoint.failing) == (results[0] is Result.FAILING)
+    assert keep_only({"db"}, endpoint) == keep_only({"db"}, before) != BLANK
+    assert keep_only((), endpoint) == BLANK
+
+
+@pytest.mark.parametrize(("field", "expected"), [("passing", Result.PASSING), ("failing", Result.FAILING)])
+def test_a_result_from_a_host_that_was_rolled_back_overrides_the_details(field, expected):
+    endpoint = replace(with_results(BLANK, {"web"}, [Result.SLOW]), **{field: ("web",)})
+    assert result(endpoint, "web", 4) is result(endpoint, "web", 6) is expected
+
+
+def test_details_that_only_a_later_version_can_read_are_ignored():
+    endpoint = replace(BLANK, passing=("web",), check_details=("web", "web passing sleepy"))
+    assert result(endpoint, "web", 6) is Result.PASSING

@@ -1,0 +1,122 @@
+"""Which backends get new connections, and what happens to their existing ones."""
+
+from ipaddress import ip_address
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.state import checkresults, readiness
+from meshd.core.state.checkresults import Result
+from meshd.core.state.readiness import Flows, Reach, Silence
+from meshd.model import Endpoint, Network, Service
+
+NET, A, B, C = (letter * 16 for letter in (b"n", b"a", b"b", b"c"))
+PLAIN = Network("blue", "overlay", ())
+ENCRYPTED = replace(PLAIN, options={"encrypted": "yes"})
+PASSING, SLOW, FAILING = Result.PASSING, Result.SLOW, Result.FAILING
+
+
+def ips(number):
+    return ip_address(f"10.0.0.{number}").packed, ip_address(f"fd00::{number}").packed
+
+
+WEB = Service(NET, "web", 99, ips(99), A, ports=("80:80/tcp",), check="tcp")
+
+
+def endpoint(number, host=A, results=(PASSING, PASSING), **fields):
+    made = Endpoint(NET, host, f"e{number}", number, ips(number), bytes(6), "eth0", **fields)
+    return checkresults.with_results(made, ["web"], results)
+
+
+def decide(*endpoints, service=WEB, network=PLAIN, **reach):
+    pairs = [(each.name.encode(), each) for each in endpoints]
+    return readiness.backends(service, network, pairs, Reach(**reach))
+
+
+def used(backends, version=4):
+    return [each.endpoint.name for each in backends if each.address(version)]
+
+
+def test_doubtful_backends_are_used_in_the_order_of_their_chances():
+    left = [
+        endpoint(1),
+        endpoint(2, results=(SLOW, SLOW)),
+        endpoint(3, B),
+        endpoint(4, C),
+        endpoint(5, results=(FAILING, FAILING)),
+        endpoint(6, link="gone"),
+        endpoint(7, link="down"),
+        endpoint(8, C, draining=True),
+    ]
+    reach = {"failed": {B}, "broken": {(C, False)}}
+    states = [each.state for each in decide(*left, **reach)]
+    assert states == ["ready", "unhealthy", "failed", "unreachable", *["unhealthy"] * 3, "unreachable"]
+    for name in ("e1", "e2", "e3", "e4"):
+        assert used(decide(*left, **reach)) == [name]
+        del left[0]
+    assert used(decide(*left, **reach)) == []
+
+
+def test_of_two_failed_hosts_the_one_whose_backend_answers_is_used():
+    found = decide(endpoint(1, B), endpoint(2, C), failed={B, C}, silent={b"e1": Silence.BRIEF})
+    assert used(found) == ["e2"]
+
+
+@pytest.mark.parametrize(("network", "expected"), [(PLAIN, ["e1", "e2"]), (ENCRYPTED, ["e1"])])
+def test_a_broken_path_concerns_only_the_networks_that_use_it(network, expected):
+    assert used(decide(endpoint(1), endpoint(2, B), network=network, broken={(B, True)})) == expected
+
+
+def test_each_ip_version_goes_to_the_backends_that_pass_its_check():
+    found = decide(
+        endpoint(1), endpoint(2, results=(PASSING, FAILING)), endpoint(3, results=(FAILING, PASSING))
+    )
+    assert (used(found, 4), used(found, 6)) == (["e1", "e2"], ["e1", "e3"])
+    assert (found[1].state, found[1].reason) == ("ready", "over IPv6, it fails the service's health check")
+    assert [found[1].flows_at(ip) for ip in ips(2)] == [Flows.KEEP, Flows.MOVE]
+
+
+def test_a_last_resort_serves_only_the_ip_version_that_has_no_ready_backend():
+    found = decide(endpoint(1, results=(PASSING, FAILING)), endpoint(2, B), failed={B})
+    assert (used(found, 4), used(found, 6)) == (["e1"], ["e2"])
+
+
+def test_passing_in_an_ip_version_that_the_service_lacks_does_not_make_a_backend_ready():
+    (found,) = decide(endpoint(1, results=(FAILING, PASSING)), service=replace(WEB, ips=WEB.ips[:1]))
+    assert (found.state, found.active) == ("unhealthy", False)
+
+
+@pytest.mark.parametrize(
+    ("fields", "reach", "beside_a_ready_one", "alone"),
+    [
+        ({"draining": True}, {}, Flows.MOVE, Flows.KEEP),
+        ({"health": "stopping"}, {}, Flows.MOVE, Flows.KEEP),
+        ({"health": "paused"}, {}, Flows.MOVE, Flows.MOVE),
+        ({}, {"failed": {B}}, Flows.KEEP, Flows.KEEP),
+        ({"draining": True}, {"failed": {B}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"stopped": {B}}, Flows.KEEP, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
+        ({}, {"failed": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"failed": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
+        ({}, {"broken": {(B, False)}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"broken": {(B, False)}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
+        ({}, {"silent": {b"e1": Silence.LASTING}}, Flows.KEEP, Flows.KEEP),  # its host has just returned
+        ({"link": "down"}, {}, Flows.RESET, Flows.MOVE),
+        ({"link": "gone"}, {}, Flows.RESET, Flows.RESET),
+        ({"link": "gone", "draining": True}, {}, Flows.RESET, Flows.RESET),
+    ],
+)
+def test_open_connections_are_reset_only_if_the_backend_is_gone(fields, reach, beside_a_ready_one, alone):
+    backend = endpoint(1, B, **fields)
+    assert decide(backend, endpoint(2), **reach)[0].flows_at(backend.ips[0]) == beside_a_ready_one
+    assert decide(backend, **reach)[0].flows_at(backend.ips[0]) == alone
+
+
+def test_dns_prefers_reachable_replicas_and_never_returns_an_ended_one():
+    left = [endpoint(1), endpoint(2, C), endpoint(3, link="down"), endpoint(4, B), endpoint(5, link="gone")]
+    reach = Reach(failed={B}, broken={(C, False)})
+    for _ in range(4):
+        assert readiness.replicas(left, {NET: PLAIN}, reach) == left[:1]
+        del left[0]
+    assert readiness.replicas(left, {NET: PLAIN}, reach) == []

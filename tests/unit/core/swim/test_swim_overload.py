@@ -1,0 +1,39 @@
+"""How signs of overload add up and fade."""
+
+import pytest
+
+from meshd.core.swim.overload import STEP_S, Overload
+
+
+@pytest.mark.parametrize(("peers", "most"), [(3, 1), (4, 2), (15, 4), (1000, 9)])
+def test_the_slowdown_is_limited_by_the_size_of_the_cluster(peers, most):
+    overload = Overload(range(peers))
+    for second in range(100):
+        overload.delayed(second)
+    assert overload.slowdown == most
+
+
+def test_one_stall_counts_once_and_fades():
+    overload = Overload(range(100))
+    for _ in range(5):
+        overload.delayed(0)
+    assert overload.slowdown == 2
+    overload.tick(STEP_S)
+    assert overload.slowdown == 1
+
+
+@pytest.mark.parametrize(("refuted_at", "slowdown"), [(1, 5), (60, 1)])
+def test_a_false_suspicion_counts_only_soon_after_a_delay(refuted_at, slowdown):
+    overload = Overload(range(100))
+    overload.delayed(0)
+    overload.tick(refuted_at)
+    overload.refuted(refuted_at)
+    assert overload.slowdown == slowdown
+
+
+@pytest.mark.parametrize(("acks", "slowdown"), [("AB", 2), ("AA", 1), ("AcB", 1)])
+def test_late_acks_count_if_two_peers_send_them_in_a_row(acks, slowdown):
+    overload = Overload(range(100))
+    for peer in acks:
+        overload.acked(peer.encode(), late_s=1.0 if peer.isupper() else 0.0, now=0)
+    assert overload.slowdown == slowdown

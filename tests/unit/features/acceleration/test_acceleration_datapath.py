@@ -1,0 +1,90 @@
+"""The programs stop when their maps may be wrong, and never encapsulate past an IPsec policy."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.plan.desired import desired_parts
+from meshd.errors import KernelError
+from meshd.features.acceleration import datapath, filters, ipsec, underlay
+from meshd.system.agent.reconcile.bypass import Written
+from tests.plan_world import A, blue_on_two_hosts
+
+
+class Host:
+    """Stands for the maps, the devices and the IPsec policies, and notes a write that lets packets skip IPsec."""
+
+    def __init__(self):
+        self.entries, self.underlay = {}, None
+        self.full = self.has_ipsec = self.leaked = False
+
+    def update(self, changes):
+        self.entries = {address: to for address, to in (self.entries | changes).items() if to}
+        self.leaked |= self.has_ipsec and self.encapsulates()
+        return {address: KernelError("it is full") for address, to in changes.items() if to and self.full}
+
+    def set_underlay(self, wanted):
+        self.underlay = wanted
+
+    def sample_udp(self, on):
+        pass
+
+    def encapsulates(self):
+        return bool(self.entries and self.underlay)
+
+    def program(self, role):
+        return 0
+
+    def index_of(self, name):
+        return sum(name.encode())
+
+    def close(self):
+        pass
+
+
+@pytest.fixture
+def rig(monkeypatch):
+    """A host, its running data path, and a function that compares."""
+    host, world = Host(), blue_on_two_hosts()
+    world.hosts[A] = replace(world.hosts[A], nic="eth0")
+    monkeypatch.setattr(datapath, "Netlink", lambda: host)
+    monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
+    monkeypatch.setattr(underlay, "obstacle", lambda _: "")
+    monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=False, foreign=False))
+    monkeypatch.setattr(filters, "queues", lambda _: {})
+    for name in ("attach", "detach"):
+        monkeypatch.setattr(filters, name, lambda *_: None)
+    path = datapath.Datapath(host, 4789)
+
+    def compare():
+        path.after_comparison(Written(world.view(), desired_parts(world.view()), list, set()))
+
+    compare()
+    assert host.encapsulates()
+    return host, path, compare
+
+
+def test_an_error_stops_the_programs_and_the_recovery_respects_a_new_ipsec_policy(rig):
+    host, path, compare = rig
+    host.full = True
+    compare()
+    assert (host.entries, "it is full" in path.report.problem) == ({}, True)
+    host.full, host.has_ipsec = False, True
+    compare()
+    assert (len(host.entries), host.leaked) == (2, False)
+    assert path.report == datapath.Report(kernel_tunnel=datapath.IPSEC)
+
+
+def test_a_hold_outlasts_a_comparison_that_has_not_seen_the_policy(rig):
+    host, path, compare = rig
+    path.hold_tunnel()
+    assert not host.encapsulates()
+    compare()
+    assert not host.encapsulates()
+    path.release_tunnel()
+    assert host.encapsulates()
+
+
+def test_closing_empties_the_map_at_once(rig):
+    host, path, _ = rig
+    path.close()
+    assert host.entries == {}

@@ -1,0 +1,124 @@
+"""Getting the programs from the root helper, and preparing the configuration for a rollback."""
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from meshd import __version__, config
+from meshd.features.acceleration import helper, request, rollback
+from meshd.features.acceleration.helper import Reply
+
+OTHERS = '# mine\n[log]\nlevel = "debug"\n'
+
+
+async def ask(folder, message, descriptors=()):
+    """Request the programs from a helper that answers with ``message``."""
+
+    async def answer():
+        with (await listener.accept())[0] as connection:
+            await connection.sendmsg([message], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, packed)])
+
+    packed = b"".join(each.to_bytes(4, sys.byteorder) for each in descriptors)
+    with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        await listener.bind(str(folder / helper.SOCKET))
+        listener.listen()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(answer)
+            try:
+                return await request.programs(folder, folder / "meshd.toml")
+            except request.NotLoadedError as error:
+                return error
+
+
+@pytest.mark.parametrize(
+    "message, says",
+    [
+        (msgspec.json.encode(Reply("9.9.9", ["map"])), "version 9.9.9 is installed"),
+        (msgspec.json.encode(Reply(__version__, error="the kernel has no BTF")), "the kernel has no BTF"),
+        (msgspec.json.encode(Reply(__version__, ["map", "lost"])), "out of file descriptors"),
+        (b"", "ended without an answer"),
+    ],
+)
+async def test_unusable_programs_are_refused_and_closed(tmp_path_factory, message, says):
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    error = await ask(tmp_path_factory.mktemp("a"), message, [writer])
+    os.close(writer)
+    assert says in error.what
+    assert os.read(reader, 1) == b""  # no copy of the other end is left
+    os.close(reader)
+
+
+async def test_a_daemon_without_a_helper_says_how_to_start_one(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.delenv("INVOCATION_ID", raising=False)
+    with pytest.raises(request.NotLoadedError) as raised:
+        await request.programs(tmp_path_factory.mktemp("a"), Path("/etc/m.toml"))
+    assert raised.value.remedy == "meshd --config /etc/m.toml --acceleration-loader"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_the_helper_loads_nothing_while_the_setting_is_off(tmp_path):
+    (tmp_path / "meshd.toml").touch()
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        command = [sys.executable, "-m", "meshd", "--config", tmp_path / "meshd.toml", helper.OPTION]
+        subprocess.run(command, stdin=theirs, check=True, timeout=60)
+        message, descriptors, _, _ = socket.recv_fds(ours, 9999, 99)
+    assert (descriptors, b"turned off" in message) == ([], True)
+
+
+@pytest.mark.long
+def test_a_daemon_imports_only_the_features_declaration():
+    script = "import sys, meshd.daemon; print(*sorted(m for m in sys.modules if 'meshd.features.acceleration.' in m))"
+    names = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
+    assert {name.rpartition(".")[2] for name in names.split()} <= {"feature", "rules", "status"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[acceleration]\nenabled = true\n" + OTHERS,
+        OTHERS + '[ "acceleration" ] # fast\r\n\r\n  enabled = false',
+        "acceleration.enabled = true\n" + OTHERS,
+        "acceleration = { enabled = true }\n" + OTHERS,
+    ],
+)
+def test_a_rollback_comments_out_the_setting_and_keeps_the_rest(tmp_path, text):
+    config.parse(text, "valid")
+    path, link = tmp_path / "real.toml", tmp_path / "meshd.toml"
+    path.write_bytes(text.encode())
+    path.chmod(0o640)
+    link.symlink_to(path)
+    assert "commented out" in rollback.main(link)
+    assert tomllib.loads(link.read_text()) == tomllib.loads(OTHERS)
+    assert path.read_bytes().decode().replace("#", "") == text.replace("#", "")
+    assert path.stat().st_mode & 0o777 == 0o640
+    assert rollback.main(link) == ""
+
+
+@pytest.mark.parametrize("text", ["[acceleration]\nenabled = true\n", "[acceleration]\nenabled = \n"])
+def test_a_rollback_that_fails_leaves_the_file_as_it_was(tmp_path, monkeypatch, text):
+    def full(_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", full)
+    (path := tmp_path / "meshd.toml").write_text(text)
+    assert "left unchanged" in rollback.main(path)
+    assert path.read_text() == text
+    assert [*tmp_path.iterdir()] == [path]
+
+
+def test_a_rollback_also_comments_out_the_settings_for_relays():
+    text = '[gossip]\nbind = "192.0.2.1"\nsecond_bind = "2001:db8::1"\n[wireguard]\nrelay = false\n'
+    assert rollback.without_setting(text) == text.replace("\nsecond", "\n#second").replace(
+        "\nrelay", "\n#relay"
+    )

@@ -1,0 +1,81 @@
+"""A network over hosts in memory (tests/support/world.py) whose blocks are where a test puts them."""
+
+from ipaddress import ip_address
+
+import trio
+
+from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.layout import Layout
+from meshd.features.addresses.obtain import Recipient
+from meshd.features.networks.networks import by_id
+from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Subnet, Version
+from tests.support.world import World
+
+NET = b"N" * 16
+V4, V6 = Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
+SECOND = Subnet("10.2.0.0/24", "10.2.0.1", 256)
+
+
+def blue(hosts, *subnets, successors=0, granted=True, fakes=None, **fields):
+    """Return hosts with a network that is all the first one's. The last ones are its ``successors``."""
+    found = World(
+        hosts, features=(), **(fakes or {})
+    ).hosts  # an earlier version, whose grants need confirmation
+    creator = found[0].me
+    item = Item(
+        Kind.NETWORK,
+        NET,
+        Version(0, 0, creator),
+        Network("blue", "overlay", subnets or (V4,), 7, 1450, **fields),
+    )
+    named = tuple(host.me for host in found[hosts - successors :])
+    for host in found:
+        host.take(item)
+        if granted:
+            host.take(grant_item(Grant(NET, 0, Layout.of(item).end, creator, creator, NO_PARENT, named)))
+    return found
+
+
+def give(to, start, size):
+    """Hand a block on, and tell all hosts. It is not confirmed yet."""
+    donor, block = to.grants.block_of(NET, start)
+    item = grant_item(Grant(NET, start, size, to.me, donor, block.grant))
+    for host in to.world.hosts:
+        host.take(item)
+    return item
+
+
+def use(host, *indices):
+    """Reserve indices, which only this host knows of."""
+    for index in indices:
+        host.usage.reserve(NET, index, index.to_bytes(16, "big"))
+
+
+def recipient(host, letter=b"e", network=NET):
+    item = by_id(host, network)
+    return Recipient(host.features.addresses.ctx, item, Layout.of(item), letter * 16)
+
+
+def asked(host):
+    return [host.host_name(owner) for owner, _ in host.asked]
+
+
+def owned(host):
+    return [(block.start, block.size) for block in host.grants.owned(NET, host.me)]
+
+
+def packed(*texts):
+    return tuple(ip_address(text).packed for text in texts)
+
+
+async def at_once(*calls):
+    """Return the results of coroutines, in the order in which they end."""
+    results = []
+
+    async def run(call):
+        results.append(await call)
+
+    async with trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(run, call)
+    return results

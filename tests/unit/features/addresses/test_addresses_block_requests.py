@@ -1,0 +1,325 @@
+"""The messages by which hosts ask for space and for confirmations, and their answers. Hosts are in memory, time is virtual."""
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+from trio.testing import wait_all_tasks_blocked
+
+from meshd.core.node.sync_status import ROLLED_BACK
+from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.singles import tombstone_index
+from meshd.errors import Conflict, Unavailable
+from meshd.features.addresses import answers
+from meshd.features.addresses.answers import grant_or_refuse
+from meshd.features.addresses.confirmations import Confirmations
+from meshd.features.endpoints.detach import detach
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
+from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
+from tests.support.world import attach
+from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue, give
+
+
+@pytest.fixture
+def hosts():
+    """The creator, a host without space and two successors. What they send is kept in ``said``."""
+    found = blue(4, successors=2, fakes={"GrantRequests": GrantRequests, "Confirmations": Confirmations})
+    for host in found:
+        host.world.gossip = False
+        host.said, host.clock.now = [], trio.current_time
+        host.peers.send = lambda to, messages, host=host: host.said.append(
+            (host.host_name(to), list(messages))
+        )
+        host.holds = host.features.addresses.confirmations
+    return found
+
+
+def answering(host, *grants, refusal=""):
+    """Have each ask of a host answered: by a stranger, under another number, rightly, and once more."""
+    keep = host.peers.send
+
+    def send(to, messages):
+        keep(to, messages)
+        number = messages[-1].request
+        host.asks.answered(b"?" * 16, BlockAnswer(number, (), "a stranger"))
+        host.asks.answered(to, BlockAnswer(number + 1, (), "another ask"))
+        host.asks.answered(to, BlockAnswer(number, grants, refusal))
+        host.asks.answered(to, BlockAnswer(number, (), "once more"))
+
+    host.peers.send = send
+
+
+@pytest.mark.parametrize(("wanted", "exact", "start"), [(None, False, 64), (9, True, 9), (0, True, 0)])
+async def test_a_block_is_asked_for_behind_its_proof_and_only_the_owners_first_answer_counts(
+    hosts, wanted, exact, start, autojump_clock
+):
+    one, two, three, _ = hosts
+    proof, grants = give(three, 128, 8), [give(two, 8, 2), give(two, 10, 2)]
+    answering(two, two.store.get(Kind.NETWORK, NET), *grants)
+    assert await two.asks.block(one.me, NET, 4, wanted, near=64, proof=[proof]) == grants
+    number = two.said[0][1][-1].request
+    assert two.said == [("host1", [News((proof,)), BlockAsk(number, NET, 4, exact, start)])]
+    assert two.disk.batches == [grants]
+
+
+async def test_subnets_are_asked_for_with_their_gateways_each_time_under_a_new_number(hosts, autojump_clock):
+    one, two, *_ = hosts
+    answering(two)
+    for _ in range(10):
+        await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], ["10.2.0.9"])
+    numbers = [ask.request for _, (ask,) in two.said]
+    assert two.said == [("host1", [SubnetAsk(n, NET, ("10.2.0.0/24",), ("10.2.0.9",))]) for n in numbers]
+    assert len({*numbers}) == 10
+    assert max(numbers) < 2**63
+
+
+async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autojump_clock):
+    one, two, *_ = hosts
+    with pytest.raises(Unavailable, match="host1, which adds this network's subnets, does not answer"):
+        await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
+    assert trio.current_time() == 2
+    answering(two, refusal="no disk")
+    with pytest.raises(Conflict, match="host1, which adds this network's subnets, refuses: no disk"):
+        await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
+    with pytest.raises(Unavailable, match="host1 refuses to transfer addresses: no disk"):
+        await two.asks.block(one.me, NET, 4)
+    assert two.disk.batches == []
+
+
+async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
+    one, two, *_ = hosts
+    one.alarms.suspend_allocation("x" * 300)
+    answer = await grant_or_refuse(
+        one.features.addresses.ctx, two.me, BlockAsk(7, NET, 4, exact=False, start=0)
+    )
+    assert answer == BlockAnswer(7, (), "host1 has stopped allocating addresses: ".ljust(200, "x"))
+
+
+@pytest.mark.parametrize("size", [1, 2])
+async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_newest_tombstone(hosts, size):
+    one, two, *_ = hosts
+    ended = [
+        Item(
+            Kind.ENDPOINT,
+            bytes([n]) * 16,
+            Version(n, 1, one.me),
+            Released(NET, 8),
+            dead=True,
+            origin=one.me,
+            seq=n,
+        )
+        for n in (2, 3, 1)
+    ]
+    await one.writer.commit(ended)
+    namings = []
+    for letter in (b"x", b"y", b"z"):
+        _, first = one.grants.block_of(NET, 0)
+        namings.append(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
+        one.take(namings[-1])
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, size, exact=True, start=8))
+    along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
+    assert one.said == [
+        ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.disk.batches[-1]))])
+    ]
+
+
+async def test_a_naming_that_is_not_on_disk_yet_is_not_sent_along(hosts):
+    one, two, *_ = hosts
+    _, first = one.grants.block_of(NET, 0)
+    one.grants.add(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (b"x" * 16,))))
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, 2, exact=True, start=8))
+    assert one.said == [("host2", [BlockAnswer(7, tuple(one.disk.batches[-1]))])]
+
+
+async def test_only_hosts_that_lack_grants_are_asked_again_twice_a_second_about_sixteen(
+    hosts, autojump_clock
+):
+    one, two, three, four = hosts
+    grants = [give(two, index, 1) for index in range(2, 19)]
+    silent = sorted([three.me, four.me])
+
+    async def speak():
+        await trio.sleep(0.1)
+        one.said.clear()
+        one.asks.held(two.me, Held((grants[0].id, grants[1].id)))
+
+    asking = one.asks.held_by({two.me: grants[:1], silent[1]: grants, silent[0]: grants}, 1.2)
+    assert await at_once(asking, speak()) == [None, silent]
+    question = [*(News((item,)) for item in grants[:16]), Hold(tuple(item.id for item in grants[:16]))]
+    assert one.said == [(one.host_name(host), question) for host in silent[::-1]] * 3
+
+
+async def test_a_late_word_for_a_wait_that_has_ended_wakes_no_other(hosts, autojump_clock):
+    one, two, three, _ = hosts
+    grant = give(two, 8, 4)
+
+    async def give_up_and_hear():
+        await one.asks.held_by({two.me: [grant]}, 0.1)
+        for host in (two, three):
+            one.asks.held(host.me, Held((grant.id,)))
+            await trio.sleep(0.1)
+
+    assert await at_once(one.asks.held_by({three.me: [grant]}, 9), give_up_and_hear()) == [[], None]
+    assert sorted(to for to, _ in one.said) == ["host2", "host3"]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "doubt begins", "doubt ends", "given twice"])
+async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk_has_written(
+    hosts, meanwhile
+):
+    one, two, three, four = hosts
+    grant = give(two, 8, 4)
+
+    async def on_disk():
+        three.alarms.clear(ROLLED_BACK)
+        if meanwhile == "doubt begins":
+            three.alarms.report(ROLLED_BACK("state lost"))
+        if meanwhile == "given twice":
+            three.take(grant_item(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
+
+    three.writer.on_disk = on_disk
+    if meanwhile == "doubt ends":
+        three.alarms.report(ROLLED_BACK("state lost"))
+    await answers.confirm_grants(three, three.writer, three.peers, three.alarms, two.me, Hold((grant.id,)))
+    assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
+
+
+@pytest.fixture
+async def taker(hosts, nursery):
+    """A host that was idle and has just been given the block ``key``."""
+    two = hosts[1]
+    nursery.start_soon(two.features.addresses.confirmations.run, two)
+    await trio.sleep(1)
+    two.key = give(two, 8, 4).id
+    two.features.addresses.confirmations.watch(two.key)
+    return two
+
+
+def confirm(taker, *hosts):
+    for host in hosts:
+        taker.holds.note_confirmed(host.me, Held((taker.key,)))
+
+
+async def test_confirmers_get_a_moment_to_hear_of_a_grant_and_their_word_counts_at_once(
+    hosts, taker, autojump_clock
+):
+    await trio.sleep(0.09)
+    assert taker.said == []
+    await trio.sleep(0.02)
+    assert sorted(to for to, _ in taker.said) == ["host3", "host4"]
+    confirm(taker, *hosts[2:])
+    await wait_all_tasks_blocked()
+    assert taker.disk.batches == [[Item(Kind.CONFIRMED, taker.key, Version(0, 0, taker.me), Confirmed(NET))]]
+    woken = []
+    taker.gone = lambda: woken.append(trio.current_time()) or set()
+    await trio.sleep(5)
+    assert woken == [], "nothing is left to ask about"
+
+
+@pytest.mark.parametrize("disk_full", [False, True])
+async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_word(
+    hosts, taker, disk_full, autojump_clock
+):
+    async def speak():
+        await wait_all_tasks_blocked()
+        assert len(taker.said) == 2
+        confirm(taker, *hosts[2:])
+
+    taker.disk.full = disk_full
+    with capture_logs() as logged:
+        assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
+            None,
+            set(),
+        ]
+        await wait_all_tasks_blocked()
+    assert trio.current_time() == 1
+    assert [line["event"] for line in logged] == ["could not save the confirmed grants"] * disk_full
+
+
+@pytest.mark.parametrize(("down", "waited"), [(1, 2), (2, 0)])
+async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
+    hosts, taker, down, waited, autojump_clock
+):
+    taker.world.down.update(host.me for host in hosts[-down:])
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {
+        host.me for host in hosts[2:]
+    }
+    assert trio.current_time() == 1 + waited
+    assert "host4" not in dict(taker.said)
+
+
+async def test_a_confirmer_that_answers_during_the_wait_is_not_named(hosts, taker, autojump_clock):
+    *_, three, four = hosts
+
+    async def speak():
+        await trio.sleep(0.5)
+        confirm(taker, three)
+
+    assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
+        None,
+        {four.me},
+    ]
+
+
+async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
+    *_, three, four = hosts
+    taker.forgotten[four.me] = None
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {three.me}
+    confirm(taker, three)
+    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == set()
+    assert taker.grants.valid(taker.key)
+
+
+async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_each_network(hosts):
+    one, two, three, _ = hosts
+    keys, namings = [], set()
+    for network in (b"a" * 16, b"b" * 16):
+        first = grant_item(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
+        naming = grant_item(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
+        await three.writer.commit([first, naming])
+        keys.append(first.id)
+        namings.add(naming.id)
+    three.writer.on_disk = trio.lowlevel.checkpoint
+    await answers.confirm_grants(
+        three, three.writer, three.peers, three.alarms, two.me, Hold((b"?" * 16, *keys))
+    )
+    ((_, (*along, word)),) = three.said
+    assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
+
+
+async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
+    one, two = blue(2, V4, V6)
+    found = await attach(one, AttachRequest("blue", Netns(7), ips=("10.1.0.9", "fd00:1::a:1")))
+    await detach(one.features.endpoints.ctx, found.id)
+    ended, said = one.store.get(Kind.ENDPOINT, found.id), []
+    one.peers.send = lambda to, messages: said.extend(messages)
+    network, place = tombstone_index(NET, ended.body.index)
+    await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, network, 1, exact=True, start=place))
+    assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
+
+
+async def test_grants_that_are_waited_for_together_are_sent_and_written_down_together(
+    hosts, nursery, autojump_clock
+):
+    _, two, *confirmers = hosts
+    keys = sorted(give(two, start, 4).id for start in (8, 16))
+    nursery.start_soon(two.features.addresses.confirmations.run, two)
+    await two.features.addresses.confirmations.settled(two, keys)
+    *along, ask = two.said[0][1]
+    assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
+    for host in confirmers:
+        two.holds.note_confirmed(host.me, Held(tuple(keys)))
+    await wait_all_tasks_blocked()
+    assert [sorted(item.id for item in batch) for batch in two.disk.batches] == [keys]
+
+
+async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
+    *_, three, four = hosts
+    confirm(taker, three)
+    assert await taker.features.addresses.confirmations.settled(
+        taker, [taker.key, give(taker, 16, 4).id]
+    ) == {
+        three.me,
+        four.me,
+    }

@@ -1,0 +1,344 @@
+"""The rules for adding and removing clients, with a helper in memory. Real tunnels: tests/lab/endpoints/test_lab_clients.py."""
+
+import base64
+import itertools
+
+import pytest
+import trio
+
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.wire.hostkeys import public_key
+from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
+from meshd.features.clients import firewall, helper, listing, removal
+from meshd.features.clients.add import ClientRequest, add
+from meshd.features.clients.keeper import DOWN, RESTORED
+from meshd.features.endpoints.detach import detach, release_other_boots
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks.networks import create_network
+from meshd.features.networks.removal import remove_network
+from meshd.features.policy.apply import routes as apply
+from meshd.features.services import manage
+from meshd.features.services.spec import ServiceRequest
+from meshd.model import Key, Kind
+from tests.support.world import World, attach
+
+KEY, OTHER_KEY = (base64.b64encode(public_key(bytes([n]) * 32)).decode() for n in (8, 16))
+
+
+class Site:
+    """Two hosts with the network blue. Only the first has a helper, which attaches as the real one does."""
+
+    def __init__(self):
+        self.world = World(2)
+        self.one, self.two = self.world.hosts
+        self.helper_runs = True
+        self.wanted = {}
+        self._cookies = itertools.count(100)
+
+    async def ask(self, _run_dir, clients, handshakes):
+        if not self.helper_runs:
+            raise helper.NoHelper("is not running")
+        self.wanted = clients
+        return {id_: await self._serve(bytes.fromhex(id_)) for id_ in clients}
+
+    async def _serve(self, id_):
+        try:
+            if not self.ctx.table.endpoints_of(id_):
+                await self.ctx.keeper.attach(id_, Netns(next(self._cookies)))
+        except MeshdError as error:
+            return helper.Served(error.what, error.hint)
+        return helper.Served()
+
+    async def add(self, name="laptop", network="blue", key=KEY, **more):
+        return (await add(self.ctx, ClientRequest(network, name, key, **more)))[0]
+
+    async def apply(self, text, host=None, **flags):
+        request = apply.ApplyRequest(text.encode(), **flags)
+        return await apply._apply_file((host or self.one).features.policy.apply_ctx, None, request)
+
+    async def export(self):
+        return await apply._export_file(self.two.features.policy.apply_ctx, None)
+
+    async def reboot(self):
+        """Release the first host's endpoints, as its daemon does after a reboot."""
+        self.one.kernel.links.clear()
+        self.one.boot_id = "another boot"
+        await release_other_boots(self.one, self.one.features.addresses.former_addresses)
+
+    @property
+    def has_nothing(self):
+        return not (self.ctx.table or self.one.kernel.links or self.one.endpoints or self.two.endpoints)
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    made = Site()
+    made.ctx, made.remote = [await host.features.clients.part.get() for host in made.world.hosts]
+    monkeypatch.setattr(helper, "ask", made.ask)
+    monkeypatch.setattr(firewall, "_read", lambda _: (4, [], None))
+    await create_network(made.one, NetworkRequest("blue"))
+    return made
+
+
+async def test_clients_get_their_own_port_address_and_server_key(site):
+    first, second = await site.add(), await site.add("phone")
+    assert (first.client.port, second.client.port) == (17950, 17951)
+    assert first.client.ips != second.client.ips
+    assert first.server_key != second.server_key
+
+
+async def test_the_hosts_private_key_is_not_stored(site):
+    await site.add()
+    (wanted,) = site.wanted.values()
+    stored = repr(site.one.disk.batches)
+    assert repr(wanted.public_key) in stored
+    assert repr(wanted.private_key) not in stored
+
+
+async def test_the_same_request_returns_the_same_settings_and_another_key_is_refused(site):
+    first = await site.add()
+    assert await add(site.ctx, ClientRequest("blue", "laptop", KEY)) == (first, False)
+    with pytest.raises(Conflict, match="already has a client laptop") as refused:
+        await site.add("LAPTOP", key=OTHER_KEY)
+    assert f"--public-key {KEY}" in refused.value.hint
+    with pytest.raises(Conflict, match="already has a client laptop, on host1"):
+        await add(site.remote, ClientRequest("blue", "laptop", KEY))
+
+
+async def test_a_services_name_gets_a_warning(site):
+    await manage.create(site.one.features.services.ctx, ServiceRequest("blue", "web", ("80",)))
+    assert (await site.add()).warnings == []
+    (warning,) = (await site.add("web")).warnings
+    assert "may become its backend" in warning
+
+
+async def test_a_containers_name_and_published_port_are_not_taken(site):
+    await attach(site.one, AttachRequest("blue", Netns(1), name="web", published=("17950:53/udp",)))
+    with pytest.raises(Conflict, match="already has an endpoint web"):
+        await site.add("web")
+    for port in (17950, 4789, 17947):
+        with pytest.raises(Conflict, match=f"UDP port {port} of this host is in use"):
+            await site.add(port=port)
+    assert (await site.add()).client.port == 17951
+
+
+@pytest.mark.parametrize("key", ["", "short", KEY + "\nPostUp = id", "A" * 43 + "=", "é" * 44])
+async def test_an_invalid_key_is_refused(site, key):
+    with pytest.raises(BadRequest, match="not a WireGuard public key"):
+        await site.add(key=key)
+    assert site.has_nothing
+
+
+@pytest.mark.parametrize(
+    "settings", [{"host_access": True}, {"options": {"kubernetes": "yes"}}, {"driver": "bridge"}]
+)
+async def test_a_network_that_cannot_confine_a_client_is_refused(site, settings):
+    await create_network(site.one, NetworkRequest("red", **settings))
+    with pytest.raises(BadRequest, match="network red"):
+        await site.add(network="red")
+    assert not site.ctx.table
+
+
+async def test_without_a_helper_nothing_is_added(site):
+    site.helper_runs = False
+    with pytest.raises(Unavailable, match="helper that serves clients is not running; nothing was changed"):
+        await site.add()
+    assert site.has_nothing
+
+
+async def test_a_client_has_its_address_again_after_a_reboot(site):
+    before = await site.add()
+    await site.reboot()
+    site.world.time += 3600
+    await attach(site.one, AttachRequest("blue", Netns(1)))
+    assert await site.add() == before
+    assert len(site.two.endpoints) == 2
+
+
+async def test_a_client_whose_address_was_taken_is_reported(site):
+    before = await site.add()
+    await site.reboot()
+    await attach(site.one, AttachRequest("blue", Netns(1), name="web", ips=tuple(before.client.ips)))
+    await site.ctx.keeper.sync()
+    assert [each.state for each in await listing.list_all(site.remote)] == ["down"]
+    assert "client laptop cannot connect" in site.one.alarms[DOWN.code]
+    await removal.remove(site.remote, "blue", "laptop")
+    assert not site.one.alarms.is_active(DOWN)
+
+
+async def test_rm_needs_no_helper_and_no_attach_can_follow_it(site):
+    await site.add()
+    (id_,) = site.ctx.table
+    site.helper_runs = False
+    await removal.remove(site.remote, "blue", "Laptop")
+    with pytest.raises(NotFound):
+        await site.ctx.keeper.attach(id_, Netns(1))
+    assert site.has_nothing
+    with pytest.raises(NotFound, match="no client 'laptop'"):
+        await removal.remove(site.remote, "blue", "laptop")
+
+
+async def test_rm_during_an_attach_leaves_no_endpoint(site):
+    await site.add()
+    await site.reboot()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(site.ctx.keeper.sync)
+        nursery.start_soon(removal.remove, site.remote, "blue", "laptop")
+    assert site.has_nothing
+
+
+@pytest.mark.parametrize("attached", [True, False])
+async def test_rm_fails_while_the_clients_host_is_down(site, attached):
+    await site.add()
+    if not attached:
+        await site.reboot()
+    site.world.down.add(site.one.me)
+    with pytest.raises(Unavailable, match="host1"):
+        await removal.remove(site.remote, "blue", "laptop")
+    assert [each.state for each in await listing.list_all(site.remote)] == ["unknown"] * attached
+
+
+async def test_rm_succeeds_while_another_host_is_down(site):
+    await site.add()
+    site.world.down.add(site.two.me)
+    assert (await removal.remove(site.ctx, "blue", "laptop")).unanswered == ["host2"]
+    assert not site.one.kernel.links
+
+
+@pytest.mark.parametrize("fault", ["kernel", "disk"])
+async def test_rm_fails_until_both_the_device_and_the_record_are_gone(site, fault):
+    await site.add()
+    site.one.kernel.fail_delete = KernelError("busy") if fault == "kernel" else None
+    site.one.disk.full = fault == "disk"
+    for _ in range(2):
+        with pytest.raises(Unavailable, match="may still have access"):
+            await removal.remove(site.remote, "blue", "laptop")
+    site.one.kernel.fail_delete, site.one.disk.full = None, False
+    await removal.remove(site.remote, "blue", "laptop")
+    assert site.has_nothing
+
+
+async def test_a_network_with_a_client_stays_and_one_that_was_removed_takes_its_clients_along(site):
+    await site.add()
+    with pytest.raises(Conflict, match="has 1 endpoint"):
+        await remove_network(site.two, "blue")
+    await detach(site.one.features.endpoints.ctx, next(iter(site.one.endpoints)))
+    await remove_network(site.two, "blue")
+    await create_network(site.two, NetworkRequest("blue"))
+    await site.ctx.keeper.sync()
+    assert site.has_nothing
+    assert site.wanted == {}
+
+
+async def test_an_endpoint_whose_client_record_is_lost_is_removed(site):
+    await site.add()
+    await site.one.writer.commit([], [Key(Kind.LOCAL_CLIENT, id_) for id_ in site.ctx.table])
+    await site.ctx.keeper.sync()
+    assert site.has_nothing
+
+
+async def test_a_restore_does_not_bring_back_a_client_whose_removal_the_cluster_knows(site):
+    await site.add()
+    (backup,) = site.one.store.live(Kind.LOCAL_CLIENT)
+    await removal.remove(site.remote, "blue", "laptop")
+    assert site.two.store.get(Kind.CLIENT_REMOVAL, backup.id)
+    await site.one.writer.commit([backup])
+    await site.ctx.keeper.sync()
+    assert (site.has_nothing, site.wanted) == (True, {})
+
+    await site.one.writer.commit([backup])  # the helper attaches it before the next sync
+    with pytest.raises(NotFound, match="was removed"):
+        await site.ctx.keeper.attach(backup.id, Netns(1))
+    assert site.has_nothing
+    assert (await site.add()).client.state == "ready"
+
+
+async def test_each_restored_client_is_named_until_it_is_removed_or_added_again(site):
+    before, _ = await site.add(), await site.add("phone")
+    assert not site.one.alarms
+    site.ctx.keeper.stamp += 1
+    await site.ctx.keeper.sync()
+    assert [(each.kind, each.remedy) for each in site.one.alarms.active()] == [
+        (RESTORED, f"meshctl client rm blue {name}") for name in ("laptop", "phone")
+    ]
+    await removal.remove(site.remote, "blue", "phone")
+    assert await site.add() == before
+    assert not site.one.alarms
+
+
+async def test_another_host_cannot_add_the_name_of_a_client_that_is_down(site):
+    await site.add()
+    site.helper_runs = False
+    await site.reboot()
+    with pytest.raises(Conflict, match="already has a client laptop, on host1"):
+        await add(site.remote, ClientRequest("blue", "laptop", OTHER_KEY))
+
+
+def entry(name="laptop", network="blue", more=""):
+    return f'[network.{network}.client.{name}]\nhost = "host1"\npublic_key = "{KEY}"\n{more}\n'
+
+
+def changes(applied):
+    return [(each.action, each.kind, each.name) for each in applied.changes]
+
+
+async def test_apply_adds_a_client_on_its_own_host_and_an_export_changes_nothing(site):
+    text = entry() + entry("phone", "red", 'port = 17950\nlabels = { role = "admin" }')
+    added = [("add", "client", "blue/laptop"), ("add", "client", "red/phone")]
+    assert changes(await site.apply(text, dry_run=True)) == [("add", "network", "red"), *added]
+    assert "apply the file on host1" in (await site.apply(entry(), site.two)).warnings[0]
+    assert site.has_nothing
+    assert f"meshctl client add red phone --public-key {KEY}" in (await site.apply(text)).warnings[0]
+    assert [
+        (each.name, each.port, each.labels, each.state) for each in await listing.list_all(site.remote)
+    ] == [
+        ("laptop", 17951, {}, "ready"),
+        ("phone", 17950, {"role": "admin"}, "ready"),
+    ]
+    exported = (await site.export()).toml
+    for file, host in itertools.product((text, exported), site.world.hosts):
+        again = await site.apply(file, host, prune=True)
+        assert (again.changes, again.warnings) == ([], [])
+
+
+async def test_only_prune_removes_a_client_and_then_its_network_too(site):
+    await site.add()
+    assert changes(await site.apply("[network.blue]", site.two)) == []
+    for dry_run in (True, False):
+        assert changes(await site.apply("version = 1", site.two, prune=True, dry_run=dry_run)) == [
+            ("remove", "network", "blue"),
+            ("remove", "client", "blue/laptop"),
+        ]
+    assert site.has_nothing
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (entry().replace(KEY, OTHER_KEY), "exists with other settings: public_key"),
+        (entry(more='port = 9\nlabels = { a = "b" }').replace("host1", "host2"), "host, labels, port"),
+        (entry("phone").replace(KEY, "secret"), "client.phone: public_key: not a WireGuard public key"),
+        (entry('"a b"'), "invalid name"),
+        (entry() + entry("LAPTOP"), "appears twice"),
+        (entry("web"), "already has an endpoint web"),
+        (entry("phone", more="port = 17950"), "port 17950 of this host is in use"),
+        (entry("a", more="port = 9") + entry("b", more="port = 9"), "have the port 9"),
+        ("[network.red]\nhost_access = true\n" + entry(network="red"), "would reach the hosts"),
+    ],
+)
+async def test_apply_refuses_a_wrong_client_before_it_changes_anything(site, text, words):
+    await site.add()
+    await attach(site.one, AttachRequest("blue", Netns(1), name="web"))
+    written = len(site.one.disk.batches)
+    with pytest.raises(MeshdError, match=f"mesh.toml:.*{words}.*nothing was changed"):
+        await site.apply(f"[network.green]\n{text}")
+    assert len(site.one.disk.batches) == written
+
+
+async def test_export_and_apply_say_that_a_clients_host_does_not_answer(site):
+    await site.add()
+    site.world.down.add(site.one.me)
+    assert (await site.export()).warnings == ["the file lacks client blue/laptop: host host1 is down"]
+    assert "were not compared" in (await site.apply(entry(), site.two, prune=True)).warnings[0]
+    with pytest.raises(Unavailable, match=r"cannot remove client blue/laptop.*nothing was changed"):
+        await site.apply("[network.blue]", site.two, prune=True)

@@ -1,0 +1,105 @@
+"""How often the tunnels' MTUs are decided."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshd.core.node.pathmtu import Path
+from meshd.core.plan.served import Served, entry_mac
+from meshd.core.plan.topology import Topology
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.state.pathcheck import Limit
+from meshd.features.hosts.narrowpaths import PEERS_PER_ROUND, NarrowPaths
+from meshd.features.hosts.pathlimits import PathLimits
+from meshd.features.networks.networks import create_network
+from tests.support.world import World
+
+
+@pytest.mark.parametrize(("peers", "expected"), [(2, 26), (PEERS_PER_ROUND + 1, 3)])
+async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
+    autojump_clock, nursery, peers, expected
+):
+    async def nothing_held(_):
+        return {}
+
+    async def look():
+        rounds.append(trio.current_time())
+        paths._reported.clear()
+        paths._stale_sockets = False
+
+    cluster = SimpleNamespace(
+        me=0,
+        alarms=SimpleNamespace(clear=lambda _: None),
+        settings=SimpleNamespace(vxlan=SimpleNamespace(port=4789)),
+        hosts={0: SimpleNamespace(underlay_mtu=1500, vtep=bytes(4))},
+        node=SimpleNamespace(
+            paths=dict.fromkeys(range(peers), SimpleNamespace(mtu=1400)),
+            routes=SimpleNamespace(topology=Topology()),
+        ),
+        reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
+        kernel=SimpleNamespace(tunnel_routes=SimpleNamespace(held=None)),
+    )
+    paths, rounds = NarrowPaths(cluster, Served()), []
+    paths.look = look
+    nursery.start_soon(paths.run)
+    for _ in range(25):
+        await trio.sleep(0.09)
+        paths.path_changed(SimpleNamespace(peer=1))
+    await trio.sleep(0.01)
+    assert len(rounds) == expected
+    paths.received([b"\x45" + bytes(47)])
+    await trio.sleep(0.01)
+    assert len(rounds) == expected + 1
+    paths._mtus, local = {1: 1400}, bytes([172, 17, 0, 1])  # an address of this host that is not its VTEP
+    paths.received([b"\x45" + bytes(11) + local + bytes(28) + local])
+    await trio.sleep(0.01)
+    assert len(rounds) == expected + 2
+
+
+async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
+    host, other = World(2).hosts
+    written = []
+    host.kernel.tunnel_routes = SimpleNamespace(
+        learned=lambda *_: {}, copies=lambda _, mtus: written.append(mtus) or []
+    )
+    host.kernel.second_pass = lambda *_: None
+    host.node.paths[other.me] = Path(other.me, 1400, 1500)
+    blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host, Served())
+    await paths.look()
+    assert (written, paths.ruleset.wanted()) == ([], {})
+    host.networks_in_use = lambda: {blue.id}
+    await paths.look()
+    assert written[-1] == {host.hosts[other.me].vtep: 1400}
+    assert paths.ruleset.key("limited", entry_mac(other.me)) in paths.ruleset.wanted()
+
+
+async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too():
+    host, narrow, wide = World(3).hosts
+    blue, served = await create_network(host, NetworkRequest("blue")), Served()
+    limits = PathLimits(host, served)
+    rules = limits.ruleset
+    for published in (False, True, False):
+        served.networks[blue.id] = published
+        limits.replace({(narrow.me, blue.id): Limit(1350, encrypted=False, fragments=True)})
+        mss = rules.wanted().get(rules.key("mss4", entry_mac(wide.me)))
+        assert mss == (rules.value("mss4", 1310) if published else None)
+        assert rules.key("limited", entry_mac(wide.me)) not in rules.wanted()
+
+
+async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at_its_public_address():
+    host, server, far = World(3).hosts
+    written, public = [], bytes((203, 0, 113, 7))
+    host.kernel.tunnel_routes = SimpleNamespace(
+        learned=lambda *_: {}, copies=lambda _, mtus: written.append(mtus) or []
+    )
+    host.kernel.second_pass = lambda *_: None
+    blue = await create_network(host, NetworkRequest("blue", options={"encrypted": "yes"}))
+    host.networks_in_use, paths = lambda: {blue.id}, NarrowPaths(host, Served())
+    host.node.routes.topology = Topology(True, seen_at={server.me: public}, via={far.me: server.me})
+    await paths.look()
+    assert {key: limit.room for key, limit in paths._limits.limits.items()} == {(far.me, blue.id): 1290}
+    host.node.paths[server.me] = Path(server.me, 1492, 1500)
+    await paths.look()
+    assert written[-1] == {public: 1492}
+    assert paths._limits.limits[far.me, blue.id].room == 1274

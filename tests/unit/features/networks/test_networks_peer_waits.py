@@ -1,0 +1,105 @@
+"""Who waits for whom before addresses change owner, over hosts in memory."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.state import capabilities
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import Unavailable
+from meshd.features.hosts import leave
+from meshd.features.networks.networks import create_network, grant_recipients
+from meshd.model import Rank
+from tests.support.attaching import ask
+from tests.support.world import World, attach
+
+
+async def cluster(hosts, subnet="10.1.0.0/24"):
+    """Return a world of upgraded hosts, and a network that host1 made while host2 was off."""
+    world = World(hosts)
+    for host in world.hosts:
+        for member in [*host.members.values()]:
+            host.knows(member.id, Rank.ALIVE, replace(member.facts, features=capabilities.SUPPORTED))
+    world.down.add(world.hosts[1].me)
+    network = await create_network(world.hosts[0], NetworkRequest("blue", subnets=[subnet]))
+    world.down.clear()
+    world.heal()
+    return world, network.id
+
+
+async def forget(by, name):
+    await leave.forget(by, by.writer, by.clock, leave.ForgetRequest(name, fenced=True))
+
+
+async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_the_host_to_wait_for():
+    world, _ = await cluster(3, "10.1.0.0/29")
+    heir, off, dead = world.hosts
+    world.down = {off.me, dead.me}
+    for cookie in (1, 2):
+        await attach(heir, ask(cookie=cookie))
+    await forget(heir, "host3")
+    await leave.take_over(heir)
+    assert leave.awaited_members(heir, heir.node) == ["host2"]
+    assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
+    with pytest.raises(
+        Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
+    ) as caught:
+        await attach(heir, ask(cookie=3))
+    assert caught.value.hint.endswith("meshctl forget host2 --fenced")
+
+    await forget(heir, "host2")
+    await leave.take_over(heir)
+    await attach(heir, ask(cookie=3))
+    assert (leave.awaited_members(heir, heir.node), heir.alarms.active(), heir.grants.provisional) == (
+        [],
+        [],
+        set(),
+    )
+
+
+async def test_the_heir_compares_again_if_another_host_is_forgotten_meanwhile(autojump_clock):
+    world, network = await cluster(4)
+    heir, peer, first, second = world.hosts
+    world.down = {first.me, second.me}
+    await forget(heir, "host3")
+    await leave.take_over(heir)
+    world.down.add(peer.me)
+    await forget(heir, "host4")
+    await leave.take_over(heir)
+    assert heir.grants.owned(network, first.me)
+
+
+async def rebooted_among_strangers():
+    """Host1 has rebooted and cannot reach host3. Host2 has joined since."""
+    world, network = await cluster(3)
+    owner, new, former = world.hosts
+    world.down.add(former.me)
+    owner.sees(new, Rank.LEFT)
+    owner.node.freshness.require_comparison(owner.clock.now())
+    owner.sees(new, Rank.ALIVE)
+    return world, network
+
+
+async def test_a_rebooted_owners_refusal_reaches_the_operator_and_its_remedy_works():
+    world, _ = await rebooted_among_strangers()
+    owner, new, _ = world.hosts
+    with pytest.raises(Unavailable, match=r"host1 has not reached host3 .* meshctl forget host3 --fenced"):
+        await attach(new, ask())
+    await attach(owner, ask())
+    await forget(new, "host3")
+    await attach(new, ask())
+
+
+async def test_a_rebooted_host_that_leaves_before_it_has_checked_its_state_keeps_its_blocks():
+    world, network = await rebooted_among_strangers()
+    owner = world.hosts[0]
+    assert (await leave.transfer(owner, owner.features.networks.grant_requests)).handed_on == []
+    assert owner.grants.owned(network, owner.me)
+
+
+async def test_a_forgotten_host_that_is_running_again_gets_no_share_of_a_new_network():
+    world, _ = await cluster(3)
+    one, two, three = world.hosts
+    world.down.add(three.me)
+    await forget(one, "host3")
+    one.sees(three, Rank.ALIVE)
+    assert {*grant_recipients(one)} == {one.me, two.me}

@@ -1,0 +1,106 @@
+"""The alarms and events about peers behind NAT and relays, for given results of the choice of paths."""
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.core.node import RouteChanged
+from meshd.core.node.routes import CAPABILITY, Reach
+from meshd.core.plan.topology import Topology
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.endpoints.request import AttachRequest, Netns
+from meshd.features.networks.networks import create_network
+from meshd.features.relays.reachability import NO_PATH_S, PathWatch
+from meshd.model import Rank
+from tests.support.world import World, attach
+
+
+class Home:
+    """host1, which is behind NAT. It reaches the server host2, and has found no path to host3."""
+
+    def __init__(self):
+        self.world = World(3)
+        self.host, self.server, self.far = self.world.hosts
+        self.paths = {self.server.me: {"kind": "nat"}, self.far.me: {"kind": "none"}}
+        self.watch = PathWatch(self.host)
+        for each in (self.host, self.far):
+            self.describe(each, hidden=True)
+
+    def describe(self, other, **facts):
+        member = self.host.members[other.me]
+        member.facts = replace(member.facts, **facts)
+
+    def alarms(self, after_s=0.0):
+        routes = self.host.node.routes
+        routes.reach = lambda peer: Reach(address=self.host.members[peer].address, **self.paths[peer])
+        routes.topology = Topology(needs_tunnel=True, indirect=frozenset(self.paths))
+        self.watch.check()
+        self.world.time += after_s
+        self.watch.check()
+        return dict(self.host.alarms)
+
+
+@pytest.fixture
+def home():
+    return Home()
+
+
+def test_a_missing_path_is_reported_only_once_the_search_has_had_its_time(home):
+    assert home.alarms(NO_PATH_S - 1) == {}
+    assert home.alarms(1) == {
+        "no-path": "host1 has no path to host3: no direct one works, and neither does relaying through host2; "
+        "to find the cause, run: meshctl ping host3"
+    }
+    home.paths[home.far.me] = {"kind": "relay", "relay": home.server.me}
+    assert home.alarms() == {}
+    home.paths[home.far.me]["lost"] = True
+    assert home.alarms(NO_PATH_S - 1) == {}, "each outage is timed afresh"
+
+
+def test_a_failed_host_is_not_reported_as_one_without_a_path(home):
+    home.host.sees(home.far, Rank.FAILED)
+    assert home.alarms(NO_PATH_S) == {}
+
+
+def test_a_host_that_refuses_to_relay_is_named(home):
+    home.describe(home.server, no_relay=True)
+    assert "turned off on host2; on host2, set [wireguard] relay = true" in home.alarms(NO_PATH_S)["no-path"]
+
+
+def test_a_host_that_is_too_old_is_named(home):
+    features = home.host.members[home.server.me].facts.features
+    home.describe(home.server, features=tuple(each for each in features if each != CAPABILITY))
+    alarms = home.alarms(NO_PATH_S)
+    assert "meshd on host2 is too old to relay" in alarms["no-path"]
+    assert alarms["nat-unsupported"].endswith("behind NAT (host1, host3); upgrade meshd on host2")
+
+
+async def test_a_plain_overlay_is_reported_while_it_has_endpoints_on_both_sides_of_nat(home):
+    home.paths[home.far.me] = {"kind": "relay", "relay": home.server.me}
+    await create_network(home.host, NetworkRequest("blue"))
+    await attach(home.host, AttachRequest("blue", Netns(1)))
+    assert home.alarms() == {}
+    await attach(home.server, AttachRequest("blue", Netns(2)))
+    home.describe(home.host, hidden=True)
+    (text,) = home.alarms().values()
+    assert text.startswith("network blue does not reach host2 from host1: host1 is behind NAT")
+    assert text.endswith("meshctl network create blue-encrypted --encrypted")
+    home.host.sees(home.server, Rank.LEFT)
+    assert home.alarms() == {}
+
+
+def test_each_change_of_path_is_one_event(home, monkeypatch):
+    events = []
+    monkeypatch.setattr(
+        home.host.events, "publish", lambda _, **fields: events.append((fields["path"], fields["via"]))
+    )
+    home.alarms()
+    relayed = {"kind": "relay", "relay": home.server.me}
+    for path in ({"kind": "direct"}, relayed, {**relayed, "lost": True}, {"kind": "direct"}):
+        home.paths[home.far.me] = path
+        home.watch.route_changed(RouteChanged(home.far.me))
+    assert events == [("relay", "host2"), ("direct", None)]
+
+
+def test_a_forgotten_host_is_not_reported_as_one_without_a_path(home):
+    home.host.forgotten[home.far.me] = None
+    assert home.alarms(NO_PATH_S) == {}

@@ -1,0 +1,110 @@
+"""Which names Docker's resolver knows, and whether the queries that it forwards reach meshd."""
+
+import io
+import json
+import os
+import tarfile
+from types import SimpleNamespace
+
+import pytest
+
+from meshd.runtimes.docker import dnswarning, engine, sandboxes
+from meshd.runtimes.docker.dnswarning import Failing
+from meshd.runtimes.docker.sandboxes import Sandbox, Sandboxes
+
+MESHD, SITE, IP = "169.254.53.53", "192.0.2.53", bytes([10, 1, 0, 2])
+
+
+def test_a_name_is_known_on_its_network_until_its_last_container_has_left():
+    known, asker = Sandboxes(), Sandbox("c0", "k0", {"front": []})
+
+    def holders(name):
+        return sorted(each.key for _, each in known.holders(asker, name))
+
+    known.put(Sandbox("c1", "k1", {"front": ["web"], "back": ["db"]}))
+    known.put(Sandbox("c2", "k2", {"front": ["web"]}))
+    assert (holders("web"), holders("db")) == (["k1", "k2"], [])
+    known.put(Sandbox("c1", "k1", {"back": ["db"]}))
+    assert holders("web") == ["k2"]
+    known.put(Sandbox("c2"))
+    assert holders("web") == []
+    assert [*known.by_key] == ["k1"]
+
+
+@pytest.mark.parametrize(
+    ("resolv_conf", "flag", "found"),
+    [
+        (b"nameserver 127.0.0.11\n# ExtServers: [host(192.0.2.1) ::1]\n", None, ["host(192.0.2.1)", "::1"]),
+        (b"nameserver 127.0.0.11\n", [SITE], [SITE]),
+        (b"nameserver 127.0.0.11\n", None, None),
+    ],
+)
+async def test_forwarders_come_from_dockers_comment_or_else_from_the_flag(
+    monkeypatch, resolv_conf, flag, found
+):
+    archive, member = io.BytesIO(), tarfile.TarInfo("resolv.conf")
+    member.size = len(resolv_conf)
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(member, io.BytesIO(resolv_conf))
+
+    async def fetch(_path, what):
+        return archive.getvalue() if "/archive" in what else json.dumps({"HostConfig": {"Dns": flag}})
+
+    monkeypatch.setattr(engine, "fetch", fetch)
+    assert await sandboxes.forwarders("socket", "c1") == found
+
+
+@pytest.mark.parametrize(
+    ("forwarders", "own", "asked", "internal", "reached"),
+    [
+        ([SITE], SITE, False, False, True),
+        ([f"host({SITE})"], SITE, True, False, False),
+        (["198.51.100.1", MESHD], SITE, False, False, False),
+        ([SITE], SITE, False, True, False),
+        ([SITE, MESHD], SITE, False, True, True),
+        (None, SITE, False, False, True),
+        (None, "127.0.0.53", False, False, False),
+        (None, SITE, False, True, False),
+        (None, SITE, True, True, True),
+    ],
+)
+def test_whether_forwarded_queries_reach_meshd(forwarders, own, asked, internal, reached):
+    directory = SimpleNamespace(askers={"10.1.0.2"} if asked else set())
+    resolver = SimpleNamespace(directory=directory, own_resolvers=[own], redirected=[SITE])
+    assert dnswarning.is_forwarded(resolver, forwarders, [IP], internal=internal) == reached
+
+
+def test_only_a_regular_file_is_read_as_a_containers_resolv_conf(tmp_path):
+    (tmp_path / "file").write_bytes(
+        b"# nameserver 192.0.2.1\nnameserver\t192.0.2.2 # own\r\nnameserver ::1\n\xff"
+    )
+    os.mkfifo(tmp_path / "pipe")
+    file, *others = (
+        sandboxes.read_resolv_conf(Sandbox("c", resolv_conf=str(tmp_path / name)))
+        for name in ("file", "pipe", "missing", "")
+    )
+    assert (sandboxes.name_servers(file), others) == (["192.0.2.2", "::1"], [None] * 3)
+
+
+@pytest.mark.parametrize(
+    ("name_servers", "bypass"),
+    [
+        (["198.51.100.1", "127.0.0.11"], "198.51.100.1"),
+        (["2001:db8::53"], "2001:db8::53"),
+        *(([first, "198.51.100.1"], "") for first in ("127.0.0.11", "::1", SITE, MESHD, "10.1.0.53")),
+        ([], ""),
+    ],
+)
+def test_whether_a_containers_resolv_conf_bypasses_meshd(name_servers, bypass):
+    directory = SimpleNamespace(is_on_network=lambda address: address.startswith("10.1."))
+    assert dnswarning.bypass(SimpleNamespace(directory=directory, redirected=[SITE]), name_servers) == bypass
+
+
+def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():
+    probed, unhelped = Failing("walled", True, ""), [Failing(f"c{n}", False, "no way in") for n in range(7)]
+    assert dnswarning.alarm([]) is None
+    assert dnswarning.alarm([probed]).remedy == "meshctl trace walled walled.mesh.internal"
+    found = dnswarning.alarm([probed, *unhelped])
+    assert "(c0, c1, c2, c3, c4 and 2 more)" in found.summary
+    assert found.summary.endswith("failed: no way in")
+    assert found.remedy == "meshctl docker dns"
