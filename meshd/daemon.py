@@ -27,7 +27,7 @@ from meshd.features.hosts import invitations, ownaddress, rollback
 from meshd.features.hosts.feature import HostsFeature
 from meshd.features.hosts.health import status_line, update_status_line
 from meshd.features.networks.ensure import ensure_bridge
-from meshd.features.policy import ledger
+from meshd.features.policy.enforce import ledger
 from meshd.model import HostFacts, Kind
 from meshd.runtimes.cni.server import open_cni
 from meshd.runtimes.docker.feature import DockerFeature

@@ -323,15 +323,18 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     passing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     failing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     draining: bool = False  # the endpoint keeps its connections, but services send it no new ones
-    # The service that the container's label declares on this network (services/labelspec.py): "" for none,
-    # and "?" if it is invalid or the container is starting. None with other runtimes and earlier versions.
+    # The service that the container's label declares on this network (services/model/labelspec.py): "" for
+    # none, and "?" if it is invalid or the container is starting. None with other runtimes and earlier
+    # versions.
     declares: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
     # "SERVICE IPV4_RESULT IPV6_RESULT", where ``passing`` and ``failing`` do not suffice (checkresults.py).
     check_details: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     # "down" or "gone" if the endpoint's interface has lost its carrier or was deleted (state/readiness.py).
     link: Annotated[str, msgspec.Meta(max_length=16)] = ""
     pod_uid: Short = ""  # tells a Kubernetes pod from its predecessors of the same name
-    volume: Short = ""  # where a Docker container keeps data that stays on its host (services/volumes.py)
+    volume: Short = (
+        ""  # where a Docker container keeps data that stays on its host (services/compose/volumes.py)
+    )
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):
@@ -451,7 +454,7 @@ class DnsRecord(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Service(Extensible, frozen=True, array_like=True, gc=False):
-    """An address that balances connections over endpoints (services/records.py)."""
+    """An address that balances connections over endpoints (services/model/records.py)."""
 
     network: Id16
     name: Name  # lower case
@@ -469,12 +472,13 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     # Host port and service port, as in "8080:80/tcp", or two ranges. An address or subnet may come first.
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
-    check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
+    check: Short = ""  # the health check, such as "tcp:80" (services/model/checkspec.py)
     affinity: bool = False  # connections from one client address all go to the same backend
     proof: Proof = b""
     # The host names under which Traefik serves the service (feeds/traefik.py), sorted and in lower case.
     https: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
-    # Set if a container's label created the service: the label that was last applied (services/declared.py).
+    # Set if a container's label created the service: the label that was last applied
+    # (services/compose/declared.py).
     label: Annotated[str, msgspec.Meta(max_length=4096)] = ""
     owner: Annotated[str, msgspec.Meta(max_length=512)] = ""  # PROJECT/SERVICE, if that label is from Compose
     # True if an operator created the service. Earlier meshd versions set neither this nor ``label``.
@@ -516,7 +520,7 @@ class LanClaims(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Rule(Extensible, frozen=True, array_like=True, gc=False):
-    """Allows connections from the selector ``source`` to ``destination`` (policy/selectors.py)."""
+    """Allows connections from the selector ``source`` to ``destination`` (policy/model/selectors.py)."""
 
     network: Id16
     source: Short
@@ -536,7 +540,7 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
     audit: bool = False  # traffic that no rule allows is only counted, not dropped
     # Set only in a tombstone: the ids and version counters of other isolations. A host must have received
     # those before it lifts the deleted isolation, so that no endpoint is unprotected in between
-    # (policy/records.py).
+    # (policy/model/records.py).
     after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
     proof: Proof = b""
     # Denied packets are answered with an error. Earlier versions ignore this and drop them. It is not part of
@@ -546,7 +550,7 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class RuleHistory(Extensible, frozen=True, array_like=True, gc=False):
-    """The versions that a live rule builds on (policy/rulehistory.py)."""
+    """The versions that a live rule builds on (policy/model/rulehistory.py)."""
 
     seen: Seen
 

@@ -18,7 +18,7 @@ from meshd.features.hosts.checksums import Offload
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.hosts.views import members
 from meshd.features.networks.views import all_networks
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import HostId
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.system.agent.cluster import Cluster

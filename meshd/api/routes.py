@@ -15,7 +15,7 @@ from meshd.features.acceleration.feature import Accelerator
 from meshd.features.base import load_routes
 from meshd.features.hosts.checksums import Offload
 from meshd.features.hosts.mtuwatch import MtuWatch
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import Event, EventBus

@@ -13,7 +13,7 @@ from meshd.features.hosts.checksums import Offload
 from meshd.features.hosts.health import health, is_repairable
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import text_id
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.runtimes.kubernetes.health import NetworkPolicyShape

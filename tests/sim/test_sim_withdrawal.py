@@ -10,7 +10,7 @@ from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
 
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.wire.hostkeys import expulsion_text, verify_signature
-from meshd.features.policy import records
+from meshd.features.policy.model import records
 from meshd.model import (
     Forgotten,
     Grant,

@@ -7,12 +7,12 @@ import msgspec
 from meshd.core.plan import names
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.store import Change
-from meshd.features.policy import records
-from meshd.features.policy.decide import decide
-from meshd.features.policy.peers import address_peer, endpoint_peer
-from meshd.features.policy.rules import Served
-from meshd.features.policy.selectors import parse_selector
-from meshd.features.policy.tables import PolicyTables
+from meshd.features.policy.model import records
+from meshd.features.policy.model.decide import decide
+from meshd.features.policy.model.peers import address_peer, endpoint_peer
+from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.selectors import parse_selector
+from meshd.features.policy.nftables.tables import PolicyTables
 from meshd.model import Attachment, Endpoint, Isolation, Network, Rule, Subnet
 
 ME, OTHER, NET = b"m" * 16, b"o" * 16, b"n" * 16

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import pytest
 
 from meshd.core.plan import names
-from meshd.features.policy.connections import Connections
-from meshd.features.policy.deniedsets import DENIED_SETS, parse_denied
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied
+from meshd.features.policy.enforce.connections import Connections
 from meshd.model import text_mac
 from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port

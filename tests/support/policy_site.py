@@ -5,7 +5,7 @@ import base64
 from msgspec.structs import replace
 
 from meshd.core.state.capabilities import SUPPORTED
-from meshd.features.policy import scenes
+from meshd.features.policy.explain import judging
 from meshd.model import Rank
 from tests.support.api_site import Site
 from tests.support.attaching import ask, made
@@ -57,7 +57,7 @@ class PolicySite(Site):
         )
 
     async def judge(self, source, to, port="", **flags):
-        return scenes.judge(self.world.hosts[-1].features.policy.policy_ctx, source, to, port, "", **flags)
+        return judging.judge(self.world.hosts[-1].features.policy.policy_ctx, source, to, port, "", **flags)
 
     async def apply(self, text, **flags):
         return await self.ok("POST", "apply", file(text, **flags))

@@ -12,9 +12,9 @@ from meshd.core.plan import portranges
 from meshd.core.state.networks import docker
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import MeshdError
-from meshd.features.policy import selectors
 from meshd.features.policy.apply import document
-from meshd.features.services import checkinput, checkspec, labelspec, spec
+from meshd.features.policy.model import selectors
+from meshd.features.services.model import checkinput, checkspec, labelspec, spec
 from meshd.runtimes.cni import config as cni
 
 WEB = spec.Settings(("80:80/tcp",), (), (), "", affinity=False)

@@ -26,7 +26,7 @@ kernel has emptied their table. The next interface with the same name reuses the
 
 RETURN_TABLES = range(0x0800_1000, 0x0800_4000)  # one per network with forwarded clients
 ACCESS_TABLES = range(0x8000_1000, 0x8000_4000)  # one per --host-access network
-HANDOVER_TABLES = range(0x0800_0000, 1 << 32, 1 << 16)  # services/handover.py uses some of these
+HANDOVER_TABLES = range(0x0800_0000, 1 << 32, 1 << 16)  # services/balancing/handover.py uses some of these
 
 # Priorities of routing rules
 
@@ -103,8 +103,8 @@ With br_netfilter, other programs' rules run in between, and some overwrite the 
 """
 
 REFUSED = "0:38"  # a denied packet on its way to the host, which answers it with an error
-UNJUDGED = "0:39"  # a packet that enters the policy's rules during a handover (policy/handover.py)
-DEFERRED = "0:3a"  # a packet whose verdict waits for conntrack (policy/kubeproxy.py)
+UNJUDGED = "0:39"  # a packet that enters the policy's rules during a handover (policy/enforce/handover.py)
+DEFERRED = "0:3a"  # a packet whose verdict waits for conntrack (policy/nftables/kubeproxy.py)
 DEFERRED_TRACKED = "0:3b"  # the same packet after conntrack has seen it
 FROM_NODE = "0:3c"  # a packet that has entered the bridge through the Kubernetes node's own port
 DEFERRED_TRANSLATED = "0:3d"  # a deferred packet whose destination kube-proxy has translated

@@ -7,7 +7,7 @@ other NAT chains, so it still sees the real source.
 
 ``keep_source``, ``keep_published``: only the first NAT rule that matches a connection takes effect. So
 translating the source to itself disables the masquerade rules that follow, such as Tailscale's.
-services/rules.py does the same for services. Two kinds of connections are left to those rules:
+services/balancing/rules.py does the same for services. Two kinds of connections are left to those rules:
 
 * those that another program has redirected, as kube-proxy does, because their replies may need the NAT.
   Those of a local endpoint with published ports or services do not, so it sees these clients too;
@@ -15,12 +15,13 @@ services/rules.py does the same for services. Two kinds of connections are left 
 
 ``masqueraded``: a client that is masqueraded anyway has an address that the policy's selector ``host``
 matches. Its packets get a TTL by which the policy recognises them, also on another host, and NetworkPolicy
-does too. A pod's call to itself keeps the TTL that policy/kubeproxy.py has set.
+does too. A pod's call to itself keeps the TTL that policy/nftables/kubeproxy.py has set.
 
-``unvouch``, ``no_own_call``: the policy trusts the mark and the TTL by which policy/kubeproxy.py vouches for
-a reply and for a pod's call to itself. Neither another program's mark nor a host process may imitate them.
-A reply is untracked once it has passed the node's own port. A frame inherits its VXLAN packet's mark.
-A masqueraded client's packet also has that TTL once a backend's host has routed it, and gets its own back.
+``unvouch``, ``no_own_call``: the policy trusts the mark and the TTL by which policy/nftables/kubeproxy.py
+vouches for a reply and for a pod's call to itself. Neither another program's mark nor a host process may
+imitate them. A reply is untracked once it has passed the node's own port. A frame inherits its VXLAN packet's
+mark. A masqueraded client's packet also has that TTL once a backend's host has routed it, and gets its own
+back.
 """
 
 from meshd.core.plan import marks, names

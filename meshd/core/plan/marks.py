@@ -5,7 +5,8 @@ served. Numbers travel in the packet's priority instead. A veth into a container
 can neither set nor see them.
 
 Two rules in the bridge family borrow the whole mark, where no IP firewall or routing rule sees it: the check
-of link-local addresses (linklocal.py), and the last step of a forwarded client's reply (services/rules.py).
+of link-local addresses (linklocal.py), and the last step of a forwarded client's reply
+(services/balancing/rules.py).
 """
 
 from typing import NamedTuple
@@ -52,13 +53,13 @@ ALL = sum(field.mask for field in FIELDS)
 # IP hook postrouting sees SECOND_PASS, and must leave it alone.
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
-ENTERED = RETURN  # a packet between the chains of policy/handover.py
+ENTERED = RETURN  # a packet between the chains of policy/enforce/handover.py
 
 POD_VERDICT = 0x0080_0000
 """Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.
 
-No IP firewall sees it: the packet enters the pod, or is refused first (policy/kubeproxy.py). Changing the bit
-would make an upgrade replace that table, which forgets the flows that begin meanwhile.
+No IP firewall sees it: the packet enters the pod, or is refused first (policy/nftables/kubeproxy.py).
+Changing the bit would make an upgrade replace that table, which forgets the flows that begin meanwhile.
 """
 
 

@@ -192,7 +192,7 @@ def add_service(part: Part, network: Network, id_: bytes, service: Service) -> K
 
 
 def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
-    """Yield the IPv4 route by which a published service's replies enter the tunnel (services/rules.py).
+    """Yield the IPv4 route into the tunnel for a published service's replies (services/balancing/rules.py).
 
     If a reply is too large for the tunnel, the VXLAN device lowers the path MTU to the reply's destination,
     unless the route's MTU is locked. That destination may be the tunnel's other end, and then each lost reply

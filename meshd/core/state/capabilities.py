@@ -24,7 +24,7 @@ SUPPORTED: tuple[str, ...] = (
     "pod-policy",  # answers queries about Kubernetes NetworkPolicy, whether or not it enforces that
     "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "port-options",  # knows services' port ranges, --publish with an address, and --spread
-    "rule-history",  # records which versions a live rule builds on (policy/rulehistory.py)
+    "rule-history",  # records which versions a live rule builds on (policy/model/rulehistory.py)
     "services",  # balances connections to services, and publishes their ports
     "probes",  # answers tests of the data path
 )

@@ -9,7 +9,7 @@ part, by which a removal or a new creation outranks every update.
 
 Each edit also lists, in its field ``seen``, the latest version by each host that it builds on. From that, a
 host can tell that its own edit has lost to a concurrent one, and tell the operator (conflicts/replaced.py).
-A live rule's list is stored separately (policy/rulehistory.py).
+A live rule's list is stored separately (policy/model/rulehistory.py).
 """
 
 from collections.abc import Iterable

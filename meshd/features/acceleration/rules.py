@@ -28,10 +28,10 @@ _CLOSING = """\
 class Sampling(Ruleset):
     """Keeps the sampled packets of accelerated flows out of conntrack, while acceleration is active.
 
-    Network policy must know who opened a connection, even if the isolation comes later (policy/tracking.py).
-    So the programs send a few packets of each flow through the bridge, with a priority of their own.
-    Conntrack must see all of a connection or none of it. Without this table, it tracks the sampled flows, and
-    the programs then leave them to the bridge.
+    Network policy must know who opened a connection, even if the isolation comes later
+    (policy/nftables/tracking.py). So the programs send a few packets of each flow through the bridge, with a
+    priority of their own. Conntrack must see all of a connection or none of it. Without this table, it tracks
+    the sampled flows, and the programs then leave them to the bridge.
     """
 
     def __init__(self) -> None:

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from meshd.features.policy import requests
-from meshd.features.services import spec
+from meshd.features.policy.model import requests
+from meshd.features.services.model import spec
 from meshd.model import DnsRecord, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_ip
 
 VALUE_MAX_CHARS = 80

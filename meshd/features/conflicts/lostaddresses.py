@@ -1,7 +1,7 @@
 """Reports the address that a service loses when another host has created the same service concurrently.
 
-Both addresses cannot stay: every host, of any version, releases the earlier one (services/records.py). So
-each host that knew it warns while one of its endpoints is old enough to have looked it up.
+Both addresses cannot stay: every host, of any version, releases the earlier one (services/model/records.py).
+So each host that knew it warns while one of its endpoints is old enough to have looked it up.
 """
 
 import msgspec
@@ -12,8 +12,8 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import edits
 from meshd.core.state.store import Change
-from meshd.features.services import records
-from meshd.features.services.table import service_id
+from meshd.features.services.model import records
+from meshd.features.services.model.table import service_id
 from meshd.model import Item, Key, Kind, LostAddress, Service, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
 

@@ -18,9 +18,9 @@ from meshd.core.wire.codec import decode_item, encode_item
 from meshd.features.conflicts import describe
 from meshd.features.conflicts.lostaddresses import LostAddresses
 from meshd.features.networks import twins
-from meshd.features.policy import records, rulehistory
-from meshd.features.services import labelspec
-from meshd.features.services.table import service_id
+from meshd.features.policy.model import records, rulehistory
+from meshd.features.services.model import labelspec
+from meshd.features.services.model.table import service_id
 from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Update

@@ -13,7 +13,7 @@ from meshd.features.diagnose.facts import Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, best
 from meshd.features.diagnose.path import examine
 from meshd.features.diagnose.targets import Trace, barred, end_of, unless_unheard
-from meshd.features.services import labelspec
+from meshd.features.services.model import labelspec
 from meshd.model import EndpointId, Service
 from meshd.system.agent.tables import Tables
 

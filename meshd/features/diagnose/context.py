@@ -10,12 +10,12 @@ from meshd.features.dns.server import Resolver
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.monitor.local import LocalChecks
 from meshd.features.monitor.prober import Prober
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 if TYPE_CHECKING:
-    from meshd.features.policy.kubeservices import Call
+    from meshd.features.policy.explain.kubeservices import Call
 
 # The answer is Unix time in milliseconds. Loading its handler on demand would distort the measurement.
 CLOCK = Query("clock", NoneType, int)

@@ -13,8 +13,8 @@ from meshd.features.diagnose.requests import Ends, Replica, TraceRequest
 from meshd.features.diagnose.targets import Trace, end_of, is_ours, packed, same_container
 from meshd.features.dns.zone import DOMAIN
 from meshd.features.networks import networks
-from meshd.features.policy.kubeservices import Call
-from meshd.features.policy.selectors import TCP
+from meshd.features.policy.explain.kubeservices import Call
+from meshd.features.policy.model.selectors import TCP
 from meshd.model import EndpointId, text_ip
 
 

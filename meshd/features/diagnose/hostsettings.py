@@ -11,7 +11,8 @@ from pathlib import Path
 from meshd import shell
 from meshd.core.plan import barrier, names
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.policy import tracker, tracking
+from meshd.features.policy.enforce import tracker
+from meshd.features.policy.nftables import tracking
 from meshd.features.services.ports.rules import HALF_CLOSED_S
 from meshd.model import text_first
 from meshd.system.agent.cluster import Cluster

@@ -13,9 +13,9 @@ from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Pas
 from meshd.features.diagnose.legs import DNS_PORT
 from meshd.features.diagnose.path import examine, not_tried
 from meshd.features.diagnose.targets import Trace, end_of
-from meshd.features.policy import kubeservices
-from meshd.features.policy.kubeservices import Call, Way
-from meshd.features.policy.selectors import ALL_PORTS, TCP, UDP, Ports
+from meshd.features.policy.explain import kubeservices
+from meshd.features.policy.explain.kubeservices import Call, Way
+from meshd.features.policy.model.selectors import ALL_PORTS, TCP, UDP, Ports
 from meshd.model import text_ip
 
 

@@ -7,7 +7,7 @@ from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed
 from meshd.features.diagnose.targets import Trace, lan_address
-from meshd.features.services import lanholders
+from meshd.features.services.model import lanholders
 
 
 def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ from meshd.features.diagnose.targets import Trace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.dns.zone import DOMAIN
-from meshd.features.policy.kubeservices import Call
+from meshd.features.policy.explain.kubeservices import Call
 
 MESHD = NAME_SERVERS[0]
 RESULTS = {

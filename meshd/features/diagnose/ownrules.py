@@ -120,7 +120,7 @@ def is_routine(rule: Rule) -> bool:
     """Return whether one of meshd's rules drops packets as part of its normal work.
 
     One turns a resolver's failure into an ICMP error for the container (dns/redirect.py), and the other drops
-    a reply after sending a copy (services/rules.py).
+    a reply after sending a copy (services/balancing/rules.py).
     """
     return (rule.chain == "m_host" and rule.table.endswith("_names")) or rule.chain == "m_replies"
 

@@ -19,7 +19,7 @@ from meshd.features.diagnose.facts import End, Step, Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Place, best
 from meshd.features.diagnose.targets import Trace, end_of
 from meshd.features.hosts import queries
-from meshd.features.services.table import Backend
+from meshd.features.services.model.table import Backend
 from meshd.model import EndpointId
 from meshd.system.agent import hooks
 from meshd.system.agent.cluster import Cluster

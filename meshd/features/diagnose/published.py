@@ -23,7 +23,7 @@ from meshd.features.diagnose.facts import End, Facts, Path, Seen, Silence, State
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Place, Summary, best
 from meshd.features.diagnose.legs import FORWARD, Leg, Part, Traffic, Way
 from meshd.features.diagnose.targets import Trace, end_of, host_addresses, hosts_at, is_ours
-from meshd.features.services.table import service_id
+from meshd.features.services.model.table import service_id
 from meshd.model import EndpointId, HostId, Service, text_first
 from meshd.system.agent.tables import Tables
 

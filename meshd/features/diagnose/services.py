@@ -13,8 +13,9 @@ from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
 from meshd.features.diagnose.path import examine, listens_only, not_tried
 from meshd.features.diagnose.targets import Trace, end_of
-from meshd.features.services import health, probe, spec
-from meshd.features.services.table import Backend
+from meshd.features.services.health import probe, required
+from meshd.features.services.model import spec
+from meshd.features.services.model.table import Backend
 from meshd.model import EndpointId, Service, text_ip
 
 LISTED_MAX = 20  # backends listed by name; the rest are only counted
@@ -30,7 +31,7 @@ async def diagnose(trace: Trace, service: Service) -> list[Finding]:
     if trace.request.udp:
         raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
     cluster, reply = trace.cluster, trace.request.reply
-    failures = await health.failures(cluster, service, trace.backends[:LISTED_MAX])
+    failures = await required.failures(cluster, service, trace.backends[:LISTED_MAX])
     found: list[Finding] = [*_backend_steps(trace, failures)]
     if trace.port and trace.port not in trace.tcp_ports:
         inspect = shell.meshctl("service", "inspect", backends.full_name(cluster, service))

@@ -24,8 +24,10 @@ from meshd.features.diagnose.faults import Cause, Fault
 from meshd.features.diagnose.path import AWAY
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.dns.zone import contains
-from meshd.features.services import hostports, lancheck, lanholders, spec
-from meshd.features.services.table import Backend
+from meshd.features.services import lancheck
+from meshd.features.services.model import lanholders, spec
+from meshd.features.services.model.table import Backend
+from meshd.features.services.ports import hostports
 from meshd.model import UNKNOWN_NETNS, EndpointId, HostId, Network, NetworkId, Service, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import EventBus

@@ -34,7 +34,7 @@ from meshd.features.diagnose.faults import Finding, Passed, Summary, best
 from meshd.features.diagnose.path import examine, outcome
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.targets import Trace
-from meshd.features.policy.kubeservices import Call
+from meshd.features.policy.explain.kubeservices import Call
 
 
 async def diagnose(context: Context, request: TraceRequest) -> Verdict:

@@ -11,7 +11,7 @@ from meshd.errors import BadRequest, Forbidden, NotFound, Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.feeds import prometheus
 from meshd.features.feeds.traefik import HostNames
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.http.errors import WrongMethod

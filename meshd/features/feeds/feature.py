@@ -11,7 +11,7 @@ from meshd.features.feeds.guard import Guard
 from meshd.features.feeds.listener import Listener
 from meshd.features.feeds.traefik import HostNames
 from meshd.features.hosts.reload import Reloaded
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
 

@@ -10,7 +10,7 @@ from typing import NamedTuple, TypedDict
 
 from meshd.core.state import labels, readiness
 from meshd.errors import BadRequest
-from meshd.features.services.spec import PORT_HIGHEST
+from meshd.features.services.model.spec import PORT_HIGHEST
 from meshd.model import Endpoint, EndpointId, text_id, text_ip
 
 PORT_LABEL = "metrics.port"  # the endpoint label that gives a target its port

@@ -7,8 +7,8 @@ its connections open, so through the address one backend would get most requests
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from meshd.features.services import spec
-from meshd.features.services.table import ServiceId, ServiceTable
+from meshd.features.services.model import spec
+from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.model import Address, NetworkId, text_id, text_ip
 
 ENTRY_POINT = "websecure"  # TLS is configured on this entry point, so that the operator chooses certificates

@@ -104,7 +104,8 @@ class PathLimits:
             # keeps it with the route, so received packets get routes of their own, with the network's MTU.
             for ip in () if is_closed else {*behind}.difference(ips):
                 found[Route(device, ip, b"", table=RECEIVED_TABLE)] = network.mtu
-            # Replies to another host's clients take the route to the service's address (services/rules.py).
+            # Replies to another host's clients take the route to the service's address
+            # (services/balancing/rules.py).
             services = (each for each in self._served.services.values() if each.network == id_)
             ips += [ip for each in services if each.published for ip in each.ips]
             for ip in ips:

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from meshd.features.base import Feature, LazyPart
-from meshd.features.services.publishing import Publishing
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks

@@ -15,7 +15,7 @@ from meshd.features.lanaddress.election import Action, Election, Situation, cand
 from meshd.features.lanaddress.lan import Lan
 from meshd.features.lanaddress.wanted import Wanted
 from meshd.features.lanaddress.witness import RECENT_S
-from meshd.features.services import lanholders
+from meshd.features.services.model import lanholders
 from meshd.features.services.trust import state_is_current
 from meshd.model import HostId, Item, Kind, LanClaim, LanClaims, Version, text_ip
 from meshd.system.agent.cluster import Cluster

@@ -11,8 +11,8 @@ from meshd.errors import KernelError
 from meshd.features.lanaddress import rules
 from meshd.features.lanaddress.election import PROBE_S, SILENT_PROBES
 from meshd.features.lanaddress.witness import HOSTS_MAX, WitnessCheck, expects_answer
-from meshd.features.services import lanspec
 from meshd.features.services.lancheck import Found
+from meshd.features.services.model import lanspec
 from meshd.model import HostId, LanClaim, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host.lanaddresses import Nic, Survey

@@ -8,8 +8,8 @@ from meshd.features.lanaddress.lan import Lan
 from meshd.features.lanaddress.reporter import Reporter
 from meshd.features.lanaddress.wanted import Wanted
 from meshd.features.services import lancheck
-from meshd.features.services.publishing import Publishing
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job

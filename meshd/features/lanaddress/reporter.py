@@ -3,8 +3,8 @@
 from meshd.alarms import AlarmKind
 from meshd.core.state.store import Change
 from meshd.features.lanaddress.wanted import Wanted
-from meshd.features.services import lanholders
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model import lanholders
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import HostId, LanClaims, text_ip
 from meshd.system.agent.cluster import Cluster
 

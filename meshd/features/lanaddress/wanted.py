@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterator, Mapping, Set
 
 from meshd.core.plan import portranges
-from meshd.features.services import lanspec
-from meshd.features.services.elements import family
-from meshd.features.services.publishing import Publishing
-from meshd.features.services.table import ServiceId, ServiceTable
+from meshd.features.services.balancing.elements import family
+from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.model import lanspec
+from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.model import HostId
 
 

@@ -9,10 +9,11 @@ import trio
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.networks import networks
-from meshd.features.policy import enforceable, newrules, records, requests, rulehistory, spelling
-from meshd.features.policy.apply.order import Step
-from meshd.features.policy.propagation import Rollout
-from meshd.features.policy.records import Entry, Policies
+from meshd.features.policy.enforce import enforceable, newrules
+from meshd.features.policy.enforce.propagation import Rollout
+from meshd.features.policy.model import records, requests, rulehistory, spelling
+from meshd.features.policy.model.order import Step
+from meshd.features.policy.model.records import Entry, Policies
 from meshd.model import Isolation, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
 

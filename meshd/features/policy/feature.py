@@ -13,25 +13,27 @@ from meshd.features.base import Feature, LazyPart, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.adoption import Adoption
-from meshd.features.policy import barrier, domains, enforceable, newrules, propagation, records, requests
 from meshd.features.policy.apply.context import ApplyContext
-from meshd.features.policy.connections import Connections
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.audit.recorder import Recorder
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.domains import DomainRules
+from meshd.features.policy.domains import replies
+from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.enforce import Enforcer
-from meshd.features.policy.handover import Handover, at_stop
-from meshd.features.policy.kubeproxy import KubeProxy
-from meshd.features.policy.ledger import Ledger
-from meshd.features.policy.others import OtherPolicy
-from meshd.features.policy.recorder import Recorder
-from meshd.features.policy.records import Policies
-from meshd.features.policy.served import owner_labels, served
-from meshd.features.policy.tracker import Tracker
+from meshd.features.policy.enforce import barrier, enforceable, newrules, propagation
+from meshd.features.policy.enforce.connections import Connections
+from meshd.features.policy.enforce.enforcer import Enforcer
+from meshd.features.policy.enforce.handover import Handover, at_stop
+from meshd.features.policy.enforce.ledger import Ledger
+from meshd.features.policy.enforce.tracker import Tracker
+from meshd.features.policy.model import records, requests
+from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.servicepeers import owner_labels, served
+from meshd.features.policy.nftables.kubeproxy import KubeProxy
 from meshd.features.policy.twins import Merger
+from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.declarations import Declarations
-from meshd.features.services.spec import settings_of
+from meshd.features.services.model.spec import settings_of
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -44,7 +46,7 @@ from meshd.system.process.ondemand import Deferred, on_demand
 
 if TYPE_CHECKING:
     from meshd.features.clients.context import ClientContext
-    from meshd.features.policy.kubeservices import Call
+    from meshd.features.policy.explain.kubeservices import Call
 
 
 @on_demand
@@ -109,14 +111,14 @@ class PolicyFeature(Feature):
     @on_demand
     async def judge(self, flow: Flow) -> Ruling | None:
         """Give `meshctl trace` the policy's verdict on a flow."""
-        from meshd.features.policy.scenes import judge_flow
+        from meshd.features.policy.explain.judging import judge_flow
 
         return await judge_flow(self.policy_ctx, flow)
 
     @on_demand
     async def judge_call(self, call: "Call", source: str) -> Ruling:
         """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
-        from meshd.features.policy.scenes import judge_call
+        from meshd.features.policy.explain.judging import judge_call
 
         found, remedy = await judge_call(self.policy_ctx, self.other, call, source)
         return Ruling(found.allowed, found.reason, remedy)
@@ -212,7 +214,8 @@ class PolicyFeature(Feature):
 
     @on_demand
     async def _diagnosis_handlers(self) -> list[Handler]:
-        from meshd.features.policy import denied, kubeservices
+        from meshd.features.policy.audit import denied
+        from meshd.features.policy.explain import kubeservices
 
         cluster = self.cluster
         return [
@@ -290,10 +293,10 @@ class PolicyFeature(Feature):
             },
             jobs=[
                 Job(rules.expire, polls=lambda: rules.lookups),
-                Job(rules.prune, needs_sync=True, every_s=domains.PRUNE_S),
+                Job(rules.prune, needs_sync=True, every_s=replies.PRUNE_S),
                 Job(lambda: newrules.update_alarm(cluster, cluster.alarms, self.policies)),
             ],
-            queries=[domains.QUERY.answered_by(rules.answer)],
+            queries=[replies.QUERY.answered_by(rules.answer)],
         )
 
 

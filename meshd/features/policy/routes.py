@@ -5,12 +5,14 @@ from typing import Annotated, Literal
 import msgspec
 
 from meshd.features.networks import networks
-from meshd.features.policy import denied, records, scenes, spelling
+from meshd.features.policy.audit import denied
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.decide import EGRESS
 from meshd.features.policy.editor import Edited, Editor
-from meshd.features.policy.others import OtherPolicy
-from meshd.features.policy.records import Entry, Policies
+from meshd.features.policy.explain import judging
+from meshd.features.policy.model import records, spelling
+from meshd.features.policy.model.decide import EGRESS
+from meshd.features.policy.model.records import Entry, Policies
 from meshd.model import Rule
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -115,7 +117,7 @@ def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
 
 
 def _made(tables: Tables, policies: Policies, edited: Edited) -> CreateResult[PolicyChange]:
-    notes = scenes.notes_on(tables, policies, edited.entries)
+    notes = judging.notes_on(tables, policies, edited.entries)
     shown = [_show(tables, policies, each) for each in edited.entries]
     return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
@@ -165,10 +167,10 @@ async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(policy_ctx: PolicyContext, other: OtherPolicy, call: Call) -> scenes.Judgement:
+async def _test_policy(policy_ctx: PolicyContext, other: OtherPolicy, call: Call) -> judging.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
-    return await scenes.judge_with_lookups(
+    return await judging.judge_with_lookups(
         policy_ctx, other, source, destination, port, network, future=call.switch("future")
     )
 

@@ -26,15 +26,17 @@ from meshd.features.networks import twins
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.twins import Pair
 from meshd.features.networks.update import NetworkUpdate, update_network
-from meshd.features.policy import enforceable, records, requests
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.propagation import Rollout
-from meshd.features.policy.records import Policies
-from meshd.features.policy.rules import expand
-from meshd.features.policy.selectors import Form
-from meshd.features.services import manage, spec
+from meshd.features.policy.enforce import enforceable
+from meshd.features.policy.enforce.propagation import Rollout
+from meshd.features.policy.model import records, requests
+from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.rules import expand
+from meshd.features.policy.model.selectors import Form
+from meshd.features.services import manage
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.table import ServiceTable, service_id
+from meshd.features.services.model import spec
+from meshd.features.services.model.table import ServiceTable, service_id
 from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock

@@ -3,8 +3,8 @@
 from meshd.features.endpoints.detach import find
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.services import drain
-from meshd.features.services.dataplane import DataPlane
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.balancing.dataplane import DataPlane
+from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Call, Route

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from meshd.features.addresses.context import AddressContext
-from meshd.features.services.dataplane import DataPlane
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.balancing.dataplane import DataPlane
+from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 
 

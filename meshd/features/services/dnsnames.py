@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from meshd.core.plan import portranges
-from meshd.features.services.table import Backend, ServiceId, ServiceTable, service_id
+from meshd.features.services.model.table import Backend, ServiceId, ServiceTable, service_id
 from meshd.model import NetworkId
 
 

@@ -15,8 +15,8 @@ from meshd.errors import NotFound, Unavailable
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.hosts import queries
-from meshd.features.services.dataplane import DataPlane
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.balancing.dataplane import DataPlane
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Endpoint, EndpointId, Kind, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query

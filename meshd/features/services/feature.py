@@ -13,21 +13,25 @@ from meshd.features.base import Feature, Metric
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.monitor.prober import Prober
-from meshd.features.services import backend_routes, drain, handover, health, hostports, manage, pins, records
-from meshd.features.services.absence import Absence
-from meshd.features.services.checker import Checker
+from meshd.features.services import backend_routes, drain, manage
+from meshd.features.services.balancing import handover, pins
+from meshd.features.services.balancing.dataplane import DataPlane
+from meshd.features.services.compose.declarations import Declarations
+from meshd.features.services.compose.declared import DeclaredServices
+from meshd.features.services.compose.projects import Projects
+from meshd.features.services.compose.volumes import Volumes
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.dataplane import DataPlane
-from meshd.features.services.declarations import Declarations
-from meshd.features.services.declared import DeclaredServices
 from meshd.features.services.dnsnames import DnsNames
-from meshd.features.services.linkwatch import LinkWatch
-from meshd.features.services.liveness import Liveness
-from meshd.features.services.monitor import Monitor
+from meshd.features.services.health import required
+from meshd.features.services.health.absence import Absence
+from meshd.features.services.health.checker import Checker
+from meshd.features.services.health.linkwatch import LinkWatch
+from meshd.features.services.health.liveness import Liveness
+from meshd.features.services.health.monitor import Monitor
+from meshd.features.services.model import records
+from meshd.features.services.model.table import ServiceTable
+from meshd.features.services.ports import hostports
 from meshd.features.services.ports.watch import PortWatch
-from meshd.features.services.projects import Projects
-from meshd.features.services.table import ServiceTable
-from meshd.features.services.volumes import Volumes
 from meshd.model import Endpoint, Kind, Service
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -70,7 +74,7 @@ class ServicesFeature(Feature):
         self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
-        self.checker = Checker(cluster, partial(health.checks_of, table))
+        self.checker = Checker(cluster, partial(required.checks_of, table))
         self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
         self.projects = Projects(cluster, cluster.alarms, table)
         self.volumes = Volumes(cluster, cluster.alarms)
@@ -221,6 +225,6 @@ class ServicesFeature(Feature):
                 drain.CONNECTIONS.answered_by(
                     partial(drain.answer_connections, cluster, cluster.reconciler, self.data_plane)
                 ),
-                health.QUERY.answered_by(partial(health.answer, self.service_table, self.checker)),
+                required.QUERY.answered_by(partial(required.answer, self.service_table, self.checker)),
             ],
         )

@@ -1,4 +1,4 @@
-"""Creates, finds, updates and removes services. records.py explains their versions and addresses."""
+"""Creates, finds, updates and removes services. model/records.py explains their versions and addresses."""
 
 import enum
 import itertools
@@ -16,11 +16,12 @@ from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
-from meshd.features.services import hostports, records, spec
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.records import Source
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate, Settings
-from meshd.features.services.table import ServiceId, ServiceTable, service_id
+from meshd.features.services.model import records, spec
+from meshd.features.services.model.records import Source
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Settings
+from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
+from meshd.features.services.ports import hostports
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster

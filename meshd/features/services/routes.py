@@ -7,11 +7,12 @@ import trio
 
 from meshd.errors import NotFound
 from meshd.features.networks import networks
-from meshd.features.services import labelspec, lanholders, lanspec, manage
+from meshd.features.services import manage
+from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.declarations import Declarations
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate
-from meshd.features.services.table import ServiceId, ServiceTable, State
+from meshd.features.services.model import labelspec, lanholders, lanspec
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services.model.table import ServiceId, ServiceTable, State
 from meshd.model import text_id, text_ip
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables

@@ -8,8 +8,8 @@ import msgspec
 from meshd.core.state import compose, labels
 from meshd.errors import BadRequest
 from meshd.features.feeds import prometheus
-from meshd.features.services import labelspec
-from meshd.features.services.labelspec import Declaration
+from meshd.features.services.model import labelspec
+from meshd.features.services.model.labelspec import Declaration
 from meshd.model import EndpointId, Network
 from meshd.runtimes.docker.engine import COMPOSE_LABELS, FOR_MESHD, LABEL_MAX_CHARS, ContainerFacts
 

@@ -29,9 +29,9 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.networks import networks
-from meshd.features.policy.records import Policies
-from meshd.features.services.replyroutes import ReplyRoutes
-from meshd.features.services.table import ServiceTable
+from meshd.features.policy.model.records import Policies
+from meshd.features.services.balancing.replyroutes import ReplyRoutes
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.docker import containerlabels, engine, helperlink
 from meshd.runtimes.docker.describe import Describer

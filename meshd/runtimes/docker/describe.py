@@ -13,8 +13,9 @@ from meshd.core.state.labels import Labels
 from meshd.core.state.readiness import Health
 from meshd.errors import BadRequest, MeshdError
 from meshd.features.endpoints import amend
-from meshd.features.services import labelspec, volumes
-from meshd.features.services.table import declared_name
+from meshd.features.services.compose import volumes
+from meshd.features.services.model import labelspec
+from meshd.features.services.model.table import declared_name
 from meshd.model import Endpoint, EndpointId, text_first, text_mac
 from meshd.runtimes.docker import containerlabels
 from meshd.runtimes.docker.containerlabels import Problem, quoted

@@ -5,7 +5,7 @@
     listeners KEY   pass the listening sockets and the table's owner, once the queries are intercepted
     udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
     probe KEY       pass a socket whose queries are treated like the container's own
-    route JSON      add source routing to a container (services/replyroutes.py)
+    route JSON      add source routing to a container (services/balancing/replyroutes.py)
     snapshot TEXT   add to the next snapshot for the standby (dns/standby.py); an empty text completes it
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries

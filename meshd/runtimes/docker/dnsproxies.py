@@ -23,7 +23,7 @@ from meshd.features.dns.server import Resolver, connections_max
 from meshd.features.dns.shares import FairSlots
 from meshd.features.dns.standby import DRAIN_S
 from meshd.features.dns.zone import DOMAIN, Client, contains
-from meshd.features.services.table import ServiceTable
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb

@@ -11,8 +11,8 @@ from meshd.features.diagnose import dockeradvice
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import Propagation
-from meshd.features.policy.records import Policies
-from meshd.features.services.table import ServiceTable
+from meshd.features.policy.model.records import Policies
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Attachment, EndpointId, Kind
 from meshd.runtimes.docker.networksync import NetworkSync
 from meshd.runtimes.docker.ownership import may_be_dockers

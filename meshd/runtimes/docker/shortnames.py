@@ -11,7 +11,7 @@ from typing import NamedTuple
 from meshd.core.state.compose import origin
 from meshd.features.dns.server import Resolver
 from meshd.features.dns.zone import Client
-from meshd.features.services.table import ServiceId, ServiceTable, service_id
+from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.model import EndpointId
 from meshd.runtimes.docker import binding
 from meshd.system.agent.tables import Tables

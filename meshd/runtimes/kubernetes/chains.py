@@ -34,8 +34,18 @@ import itertools
 from meshd.core.plan import barrier, marks, names
 from meshd.core.plan.claims import FROM_NODE, MASQUERADED_TTL, OWN_CALL_TTL, UPLINK_LABEL
 from meshd.core.plan.elements import PORT_BLOCK, SetSpec
-from meshd.features.policy.chains import DENIED_MAX, DENIED_S
-from meshd.features.policy.words import ADDRESSES, CLASS, IN, NUMBER, OUT, PORT, PROTOCOL, render, words
+from meshd.features.policy.nftables.chains import DENIED_MAX, DENIED_S
+from meshd.features.policy.nftables.fragments import (
+    ADDRESSES,
+    CLASS,
+    IN,
+    NUMBER,
+    OUT,
+    PORT,
+    PROTOCOL,
+    render,
+    words,
+)
 
 WAYS = {"ingress": IN, "egress": OUT}
 _UNMARKED = 0xFFFF_FFFF ^ marks.POD_IN ^ marks.POD_OUT

@@ -16,8 +16,8 @@ from typing import Generic, NamedTuple, TypeVar
 
 from meshd.core.plan.elements import Element, for_ip
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.policy.chains import FIRST_CLASS
-from meshd.features.policy.classes import Index
+from meshd.features.policy.nftables.chains import FIRST_CLASS
+from meshd.features.policy.nftables.classes import Index
 from meshd.runtimes.kubernetes import blocks
 from meshd.runtimes.kubernetes.blocks import BlockList
 from meshd.runtimes.kubernetes.chains import WAYS

@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.core.plan import names
 from meshd.core.state import pods
-from meshd.features.policy.classes import Index
+from meshd.features.policy.nftables.classes import Index
 from meshd.model import Endpoint, EndpointId, HostId
 from meshd.runtimes.kubernetes.protocol import LocalPod, Update
 from meshd.runtimes.kubernetes.rules import Remote, Rules

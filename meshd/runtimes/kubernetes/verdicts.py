@@ -16,11 +16,12 @@ from meshd.core.state.pods import is_pod
 from meshd.core.state.rulings import Flow, Ruling
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
-from meshd.features.policy import history, selectors
-from meshd.features.policy.chains import DENIED_S
-from meshd.features.policy.deniedsets import Denied
-from meshd.features.policy.others import Flows, Opinion
-from meshd.features.policy.peers import Role
+from meshd.features.policy.audit import history
+from meshd.features.policy.audit.deniedsets import Denied
+from meshd.features.policy.audit.otherpolicy import Flows, Opinion
+from meshd.features.policy.model import selectors
+from meshd.features.policy.model.peers import Role
+from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
 from meshd.runtimes.kubernetes import blocks
 from meshd.runtimes.kubernetes.chains import SETS, WAYS

@@ -4,7 +4,7 @@ Import the code inside an async function, and decorate the function:
 
     @on_demand
     async def judge(self, flow: Flow) -> Ruling | None:
-        from meshd.features.policy.scenes import judge_flow
+        from meshd.features.policy.explain.judging import judge_flow
 
         return await judge_flow(self.policy_ctx, flow)
 

@@ -11,7 +11,7 @@ import pytest
 from meshd.core.plan import names
 from meshd.features.acceleration import underlay
 from meshd.features.acceleration.maps import Address, Underlay
-from meshd.features.policy.tracking import BRIEF_S
+from meshd.features.policy.nftables.tracking import BRIEF_S
 from tests.kernel import handmade
 from tests.kernel.acceleration import crafted
 from tests.kernel.acceleration.crafted import Tap

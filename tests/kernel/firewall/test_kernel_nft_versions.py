@@ -12,8 +12,8 @@ from meshd.errors import KernelError
 from meshd.features.dns.redirect import Redirect
 from meshd.features.feeds.guard import Guard
 from meshd.features.monitor import frames
-from meshd.features.policy import chains
-from meshd.features.services import rules
+from meshd.features.policy.nftables import chains
+from meshd.features.services.balancing import rules
 from meshd.features.services.ports import hostaccess
 from meshd.features.services.ports.rules import Tables
 from meshd.runtimes.kubernetes.tables import PodTables

@@ -10,8 +10,8 @@ from meshd.core.plan.firewall import render
 from meshd.core.plan.kerneloptions import OPTIONS, MissingOptionError, trial
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.features.policy import chains
-from meshd.features.services import rules
+from meshd.features.policy.nftables import chains
+from meshd.features.services.balancing import rules
 from meshd.features.services.ports.rules import Tables
 from meshd.system.kernel.firewall import nftoptions, nfttool
 from meshd.system.kernel.firewall.nft import Firewall

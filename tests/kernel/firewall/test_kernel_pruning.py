@@ -9,8 +9,8 @@ from meshd.core.plan.elements import FIELDS, SETS, data, element
 from meshd.core.plan.firewall import render
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.features.policy import chains
-from meshd.features.policy.needs import reduced_forms
+from meshd.features.policy.nftables import chains
+from meshd.features.policy.nftables.needs import reduced_forms
 from meshd.system.kernel.firewall import nfttool
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.system.kernel.netlink.own_events import OwnEvents

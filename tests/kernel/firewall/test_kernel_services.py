@@ -26,11 +26,11 @@ from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.pathcheck import limit_of
 from meshd.features.hosts.pathlimits import PathLimits
 from meshd.features.monitor import frames
-from meshd.features.services.balancer import Balancer
-from meshd.features.services.liveness import Liveness, probe_frame
+from meshd.features.services.balancing.balancer import Balancer
+from meshd.features.services.balancing.resets import ResetConnections
+from meshd.features.services.health.liveness import Liveness, probe_frame
+from meshd.features.services.model.table import ServiceTable
 from meshd.features.services.ports.rules import HALF_CLOSED_S, Tables
-from meshd.features.services.resets import ResetConnections
-from meshd.features.services.table import ServiceTable
 from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Service, Subnet
 from meshd.system.kernel.devices.links import PeerSpec
 from meshd.system.kernel.firewall import nflog

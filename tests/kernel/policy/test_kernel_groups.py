@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from meshd.features.policy.deniedsets import DENIED_SETS, parse_denied
-from meshd.features.policy.selectors import parse_port
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied
+from meshd.features.policy.model.selectors import parse_port
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, flow, text, waiting
 from tests.support.safety import promise

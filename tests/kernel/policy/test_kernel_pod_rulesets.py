@@ -6,7 +6,7 @@ import pytest
 
 from meshd.core.plan import firewall
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.policy import chains, kubeproxy
+from meshd.features.policy.nftables import chains, kubeproxy
 from meshd.runtimes.kubernetes.protocol import ANYWHERE, Block, LocalPod, PeerPod, Policy, Port, Rule, Update
 from meshd.runtimes.kubernetes.rules import Remote, Rules
 from meshd.runtimes.kubernetes.tables import Interface, PodTables

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from meshd.core.plan.claims import HEALTH_CHECK_PRIORITY
-from meshd.features.policy.records import Policies
+from meshd.features.policy.model.records import Policies
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, id_of, port
 from tests.support.policy_bridge import (
     ADDRESSES,

@@ -7,9 +7,9 @@ import struct
 
 import pytest
 
-from meshd.features.policy import tracking
-from meshd.features.policy.reusedports import LINGER_S
-from meshd.features.policy.tables import port_of
+from meshd.features.policy.nftables import tracking
+from meshd.features.policy.nftables.reusedports import LINGER_S
+from meshd.features.policy.nftables.tables import port_of
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, OUTSIDE, OWNER, family, flow, text, waiting
 from tests.support.safety import promise

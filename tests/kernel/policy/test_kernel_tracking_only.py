@@ -13,9 +13,10 @@ import pytest
 from meshd.core.plan import names
 from meshd.core.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
 from meshd.core.plan.served import SERVICES_MAC
-from meshd.features.policy import connections, trackingonly
-from meshd.features.policy.reusedports import LINGER_S
-from meshd.features.policy.tracking import FLOW_S, HALF_CLOSED_S
+from meshd.features.policy.enforce import connections
+from meshd.features.policy.nftables import trackingonly
+from meshd.features.policy.nftables.reusedports import LINGER_S
+from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S
 from meshd.system.kernel.firewall import nflog
 from tests.support.policy import Model, id_of, ips, port
 from tests.support.policy_bridge import Call, flow

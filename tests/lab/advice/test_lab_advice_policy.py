@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.features.policy.enforce import FULL_SHOWN_S
-from meshd.features.policy.tracking import LASTING_RATE
+from meshd.features.policy.enforce.enforcer import FULL_SHOWN_S
+from meshd.features.policy.nftables.tracking import LASTING_RATE
 from tests.lab.labtools import lose_state, put_back, reinstall
 from tests.support.advice import NOTICED_S, ends, flows, printed, reattach, run
 from tests.support.safety import promise

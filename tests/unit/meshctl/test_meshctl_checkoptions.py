@@ -6,7 +6,7 @@ import click
 import pytest
 
 from meshctl import checkoptions
-from meshd.features.services import checkspec
+from meshd.features.services.model import checkspec
 
 CHECKS = (
     "",

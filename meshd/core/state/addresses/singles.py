@@ -24,7 +24,7 @@ BEYOND = 1 << PLACE_BITS
 """An upper bound on all indices. ``index_or_hash`` gives other addresses a value from BEYOND up."""
 
 SERVICES: HostId = b"meshd services".ljust(ID_BYTES, b"\0")
-"""A pseudo host id that owns the indices of services, so no host allocates them (services/records.py)."""
+"""A pseudo host id that owns services' indices, so no host allocates them (services/model/records.py)."""
 
 
 class Allocation(msgspec.Struct, frozen=True):

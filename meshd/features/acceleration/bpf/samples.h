@@ -12,7 +12,7 @@
 
 /* The packet priority for which the table meshd_acceleration turns conntrack off. */
 #define SAMPLED_PRIORITY	0x3e
-/* The interval between samples, in units of 2^30 ns. It is below BRIEF_S in policy/tracking.py. */
+/* The interval between samples, in units of 2^30 ns. It is below BRIEF_S in policy/nftables/tracking.py. */
 #define SAMPLE_INTERVAL		7
 
 #define SET_BITS	15

@@ -6,13 +6,13 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.errors import Conflict
-from meshd.features.policy import spelling
 from meshd.features.policy.apply.document import Document, Expectation
 from meshd.features.policy.apply.plan import Target
 from meshd.features.policy.apply.tables import UNCHANGED, Source
-from meshd.features.policy.examine import PolicySnapshot, explain, unmatched_note
-from meshd.features.policy.selectors import Selector
-from meshd.features.policy.unmatched import advice, has_containers, keyword_note, no_match, unmatched
+from meshd.features.policy.explain.examine import PolicySnapshot, explain, unmatched_note
+from meshd.features.policy.model import spelling
+from meshd.features.policy.model.selectors import Selector
+from meshd.features.policy.model.unmatched import advice, has_containers, keyword_note, no_match, unmatched
 from meshd.model import text_first
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed

@@ -7,8 +7,8 @@ from meshd.features.base import LazyPart
 from meshd.features.dns.records import StaticNames
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor
+from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.declarations import Declarations
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 

@@ -16,8 +16,8 @@ from meshd.features.endpoints.request import EndpointName
 from meshd.features.policy.apply import tables
 from meshd.features.policy.apply.lines import Place
 from meshd.features.policy.apply.tables import Source, Table
-from meshd.features.policy.requests import RULES_MAX, check_caller, check_counts, rule_of
-from meshd.features.policy.selectors import (
+from meshd.features.policy.model.requests import RULES_MAX, check_caller, check_counts, rule_of
+from meshd.features.policy.model.selectors import (
     ALL_PORTS,
     INTERNET,
     Form,
@@ -29,7 +29,7 @@ from meshd.features.policy.selectors import (
     parse_selector,
     with_exceptions,
 )
-from meshd.features.services import spec
+from meshd.features.services.model import spec
 from meshd.model import Rule
 
 FORMAT = 1

@@ -1,7 +1,7 @@
 """Carries out the changes of `meshctl apply` in a safe order.
 
 A flow that is allowed both before and after is never interrupted, and one that is denied in both never
-passes. order.py decides which policy changes precede the changes to services, and which follow. Also:
+passes. model/order.py decides which policy changes precede the changes to services, and which follow. Also:
 
 * Ports are unpublished first and published last, because a published port is a way in from outside. A LAN
   address stays with its holder meanwhile, and handover.py spares its ports where that is safe.
@@ -24,13 +24,13 @@ from meshd.features.networks.update import update_network
 from meshd.features.policy.apply import clients
 from meshd.features.policy.apply.context import ApplyContext
 from meshd.features.policy.apply.handover import early_services
-from meshd.features.policy.apply.order import Step, order
 from meshd.features.policy.apply.plan import Target
 from meshd.features.policy.apply.survey import Plan
-from meshd.features.policy.propagation import RECORDS_AT_ONCE, Rollout
+from meshd.features.policy.enforce.propagation import RECORDS_AT_ONCE, Rollout
+from meshd.features.policy.model.order import Step, order
 from meshd.features.services import manage
-from meshd.features.services.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
-from meshd.features.services.table import service_id
+from meshd.features.services.model.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
+from meshd.features.services.model.table import service_id
 from meshd.model import Kind, NetworkId, text_ip
 
 

@@ -6,13 +6,13 @@ from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.core.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
 from meshd.core.state.networks.request import BUILTIN_NAMES
 from meshd.features.clients.listing import ClientShape
-from meshd.features.policy import requests, spelling
 from meshd.features.policy.apply.document import FORMAT, SWITCHES
 from meshd.features.policy.apply.lines import key, quoted
-from meshd.features.policy.apply.order import State
 from meshd.features.policy.apply.plan import Present
-from meshd.features.policy.selectors import NAME_PREFIX, Form, Selector
-from meshd.features.services.labelspec import LABEL
+from meshd.features.policy.model import requests, spelling
+from meshd.features.policy.model.order import State
+from meshd.features.policy.model.selectors import NAME_PREFIX, Form, Selector
+from meshd.features.services.model.labelspec import LABEL
 from meshd.model import Isolation, Network, text_ip
 
 

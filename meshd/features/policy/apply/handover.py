@@ -2,7 +2,7 @@
 
 Normally a port is closed first and opened last, which takes seconds. If a LAN address moves to another
 service, that service instead publishes the address's ports while the former one still has them. Only one of
-the two gets connections (services/publishing.py), and each host switches over in one transaction.
+the two gets connections (services/balancing/publishing.py), and each host switches over in one transaction.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,10 +10,10 @@ from contextlib import suppress
 
 from meshd.core.plan import portranges
 from meshd.errors import BadRequest
-from meshd.features.policy.apply.order import order
 from meshd.features.policy.apply.plan import Target
-from meshd.features.services import lanspec, spec
-from meshd.features.services.spec import Settings
+from meshd.features.policy.model.order import order
+from meshd.features.services.model import lanspec, spec
+from meshd.features.services.model.spec import Settings
 
 
 def early_services(target: Target, targets: Sequence[Target]) -> Mapping[str, Settings]:

@@ -15,12 +15,12 @@ from meshd.core.state.networks.request import NetworkRequest, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix
 from meshd.errors import BadRequest, Conflict
 from meshd.features.networks.update import NetworkUpdate
-from meshd.features.policy import records, requests, spelling
 from meshd.features.policy.apply.document import Document, Section
-from meshd.features.policy.apply.order import State, missing, to_write
 from meshd.features.policy.apply.tables import Source
-from meshd.features.policy.served import served
-from meshd.features.services import spec
+from meshd.features.policy.model import records, requests, spelling
+from meshd.features.policy.model.order import State, missing, to_write
+from meshd.features.policy.model.servicepeers import served
+from meshd.features.services.model import spec
 from meshd.model import Endpoint, Isolation, Network, NetworkId, Rule, Subnet, text_first, text_ip
 
 # The TOML keys of the service settings that the file names differently.

@@ -14,14 +14,16 @@ from meshd.core.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, che
 from meshd.core.state.networks.subnets import parse_subnets
 from meshd.errors import Conflict
 from meshd.features.networks import adopted, networks, removal, update
-from meshd.features.policy import enforceable, newrules, scenes
 from meshd.features.policy.apply import checks, clients, plan
 from meshd.features.policy.apply.context import ApplyContext
 from meshd.features.policy.apply.document import Document, Section
-from meshd.features.policy.apply.order import State, missing
 from meshd.features.policy.apply.plan import Difference, Present, Target
-from meshd.features.services import labelspec, lancheck, manage, spec
-from meshd.features.services.table import ServiceTable
+from meshd.features.policy.enforce import enforceable, newrules
+from meshd.features.policy.explain import judging
+from meshd.features.policy.model.order import State, missing
+from meshd.features.services import lancheck, manage
+from meshd.features.services.model import labelspec, spec
+from meshd.features.services.model.table import ServiceTable
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -95,7 +97,7 @@ async def make_plan(apply_ctx: ApplyContext, document: Document, *, prune: bool)
     plan.check_published(document, targets.values())
     hosts = host_addresses(cluster.hosts.values())
     checked = await trio.to_thread.run_sync(
-        checks.check, document, targets, scenes.resolvers(apply_ctx.policy_ctx.resolver), hosts
+        checks.check, document, targets, judging.resolvers(apply_ctx.policy_ctx.resolver), hosts
     )
     await _check_hosts(cluster, apply_ctx.policy_ctx.service_table, document, targets)
     await clients.check(await apply_ctx.clients.get(), document, targets, client_changes)

@@ -3,8 +3,8 @@
 Containers' packets arrive on the network's bridge, but the host's route to them uses its own device on that
 network. A strict rule, such as firewalld's default for IPv6, would drop them all. So they carry a mark while
 they pass the prerouting hook, and a routing rule sends lookups with that mark to the bridge, as for forwarded
-clients (services/returnpath.py). The mark is cleared before the packet itself is routed. It is set a second
-time after the mangle chains, because some of those overwrite the mark.
+clients (services/balancing/returnpath.py). The mark is cleared before the packet itself is routed. It is set
+a second time after the mangle chains, because some of those overwrite the mark.
 
 Only two kinds of packets are marked: those from the subnets of such networks, and untracked ones. The host
 has routed the latter into the bridge itself, and br_netfilter shows them to the firewall a second time.
@@ -24,9 +24,9 @@ from meshd.core.plan.routing import Entry, RouteSet, RoutingRule
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.services.elements import family, zones
+from meshd.features.services.balancing.elements import family, zones
+from meshd.features.services.balancing.returnpath import route_into, subnets
 from meshd.features.services.ports.flows import Flow, TrafficKind
-from meshd.features.services.returnpath import route_into, subnets
 from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import foreign
@@ -130,7 +130,9 @@ class HostAccess:
                 rules.key("devices", names.host(id_)): b"",
             }
         rules.put("networks", found)
-        if (entries := {*self._entries()}) != self._routed:  # a late check must not undo services/handover.py
+        if (
+            entries := {*self._entries()}
+        ) != self._routed:  # a late check must not undo services/balancing/handover.py
             self._routed = entries
             self.routes.put("networks", entries)
         if self._marked != before:

@@ -8,13 +8,13 @@ from meshd.alarms import Alarm
 from meshd.core.plan import names, portranges, publish
 from meshd.core.plan.elements import PROTOCOL_NAMES
 from meshd.core.state.store import Change
-from meshd.features.services.elements import family
-from meshd.features.services.health import checks_of
+from meshd.features.services.balancing.elements import family
+from meshd.features.services.health.required import checks_of
+from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import blocked
 from meshd.features.services.ports.flows import Flow, TrafficKind
 from meshd.features.services.ports.hostaccess import HostAccess
 from meshd.features.services.ports.rules import Tables
-from meshd.features.services.table import ServiceId, ServiceTable
 from meshd.model import Endpoint, EndpointId, Service, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host import sysctls, uplinks

@@ -10,8 +10,8 @@ from meshd.core.plan.changes.desired_state import DesiredState
 from meshd.core.plan.objects import Kernel
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.acceleration.plan import EXCLUDING, Entry, Plan, exclusion
-from meshd.features.policy import chains
-from meshd.features.services import rules
+from meshd.features.policy.nftables import chains
+from meshd.features.services.balancing import rules
 from meshd.model import HOST_NETNS
 from tests.plan_world import BLUE, BRIDGE, OVERLAY, A, B, C, blue_on_two_hosts, id_of, ip4
 

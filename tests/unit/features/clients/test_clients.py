@@ -18,7 +18,7 @@ from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.features.policy.apply import routes as apply
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Key, Kind
 from tests.support.world import World, attach
 

@@ -5,8 +5,9 @@ import pytest
 from meshd.core.state.store import Change
 from meshd.features.conflicts.lostaddresses import CHANGED, KEPT_MS
 from meshd.features.endpoints.detach import detach
-from meshd.features.services import manage, records
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services import manage
+from meshd.features.services.model import records
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Kind, text_ip
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach

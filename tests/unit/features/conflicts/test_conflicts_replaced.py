@@ -14,7 +14,7 @@ from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Kind, Version
 from tests.support.world import World
 

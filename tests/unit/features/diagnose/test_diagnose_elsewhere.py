@@ -9,7 +9,7 @@ from meshd.features.diagnose.facts import Device, Facts, Reply, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Rank, text_ip
 from tests.support.trace_site import Site
 from tests.unit.features.diagnose.asking import ranked, trace

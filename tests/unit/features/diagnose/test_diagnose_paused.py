@@ -9,7 +9,7 @@ from meshd.features.diagnose.facts import Device, Reply, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.hosts import queries
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker.engine import ContainerFacts
 from tests.support.attaching import ask, made

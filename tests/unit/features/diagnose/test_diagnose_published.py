@@ -11,8 +11,9 @@ from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import queries
 from meshd.features.networks.networks import create_network
-from meshd.features.services import hostports, manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services import manage
+from meshd.features.services.model.spec import ServiceRequest
+from meshd.features.services.ports import hostports
 from meshd.model import Rank, text_ip
 from tests.support.cluster import BOOT
 from tests.support.trace_site import Site

@@ -13,7 +13,7 @@ from meshd.features.dns.zone import Client, Zone
 from meshd.features.networks import networks
 from meshd.features.services import drain, manage
 from meshd.features.services.dnsnames import DnsNames
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 

@@ -10,8 +10,9 @@ from meshd.core.node.sync_status import ROLLED_BACK
 from meshd.errors import BadRequest, Forbidden, NotFound, Unavailable
 from meshd.features.feeds import documents
 from meshd.features.feeds.feature import CONTESTED
-from meshd.features.services import drain, labelspec, manage, records, spec
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services import drain, manage
+from meshd.features.services.model import labelspec, records, spec
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Kind, text_id, text_ip
 from meshd.system.http.errors import WrongMethod
 from meshd.system.http.exchange import Request

@@ -13,8 +13,9 @@ from meshd.features.networks import networks
 from meshd.features.policy.apply import document, survey
 from meshd.features.policy.apply.execute import execute
 from meshd.features.policy.apply.export import export
-from meshd.features.services import labelspec, manage, routes
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services import manage, routes
+from meshd.features.services.model import labelspec
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Rank
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
 from tests.support.attaching import ask

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import Unavailable
-from meshd.features.policy import requests, scenes
+from meshd.features.policy.explain import judging
+from meshd.features.policy.model import requests
 from meshd.model import Kind
 from tests.lab.labtools import long_except
 from tests.support.attaching import made
@@ -270,13 +271,13 @@ async def test_every_write_keeps_shared_flows_and_exposes_no_backend(site, monke
     async def check(source, items):
         await committed(source, items)
         seen.append(items)
-        assert scenes.judge(other.features.policy.policy_ctx, "web", "db", "5432", "").allowed
-        assert not scenes.judge(other.features.policy.policy_ctx, "cache", "db", "5432", "").allowed
+        assert judging.judge(other.features.policy.policy_ctx, "web", "db", "5432", "").allowed
+        assert not judging.judge(other.features.policy.policy_ctx, "cache", "db", "5432", "").allowed
         for service in other.features.services.service_table.values():
             port = service.ports[0].partition(":")[0]
             assert not (
                 service.published
-                and scenes.judge(other.features.policy.policy_ctx, "outside", service.name, port, "").allowed
+                and judging.judge(other.features.policy.policy_ctx, "outside", service.name, port, "").allowed
             )
 
     monkeypatch.setattr(site.world, "committed", check)

@@ -3,8 +3,8 @@
 import pytest
 
 from meshd.config import APPLY_FILE_MAX_BYTES
-from meshd.features.policy.requests import RULES_MAX
-from meshd.features.policy.selectors import PORTS_MAX, SELECTOR_MAX_CHARS
+from meshd.features.policy.model.requests import RULES_MAX
+from meshd.features.policy.model.selectors import PORTS_MAX, SELECTOR_MAX_CHARS
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite
 

@@ -4,7 +4,7 @@ import pytest
 
 from meshd.core.plan import recovered
 from meshd.features.networks import networks, update
-from meshd.features.policy.records import Policies
+from meshd.features.policy.model.records import Policies
 from tests.support.attaching import made
 from tests.support.policy import NET, Model, port
 from tests.support.policy_site import PolicySite, file

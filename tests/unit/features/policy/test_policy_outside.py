@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.state.internet import NOT_PUBLIC
-from meshd.features.policy import newrules, records
-from meshd.features.policy.classes import address_ranges
-from meshd.features.policy.peers import address_peer
-from meshd.features.policy.requests import rule_of
-from meshd.features.policy.selectors import matches, parse_end
+from meshd.features.policy.enforce import newrules
+from meshd.features.policy.model import records
+from meshd.features.policy.model.peers import address_peer
+from meshd.features.policy.model.requests import rule_of
+from meshd.features.policy.model.selectors import matches, parse_end
+from meshd.features.policy.nftables.classes import address_ranges
 from meshd.model import Rule
 from tests.lab.labtools import unpack_released
 from tests.support.policy import NET, NETWORK

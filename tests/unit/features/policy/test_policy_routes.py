@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from meshd.core.plan import names
 from meshd.core.plan.elements import Element, Usage
 from meshd.errors import BadRequest, Conflict, NotFound
-from meshd.features.policy import enforceable, requests
-from meshd.features.policy.chains import IN, OUTCOMES
+from meshd.features.policy.enforce import enforceable
+from meshd.features.policy.model import requests
+from meshd.features.policy.nftables.chains import IN, OUTCOMES
 from meshd.model import Rank
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite

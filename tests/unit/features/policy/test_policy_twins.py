@@ -10,11 +10,11 @@ from meshd.errors import Conflict
 from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import keep_if_in_use, remove_network
-from meshd.features.policy import records
 from meshd.features.policy.apply import routes
+from meshd.features.policy.model import records
 from meshd.features.policy.twins import Merger
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Isolation, Kind
 from tests.support.attaching import ask
 from tests.support.world import World, attach

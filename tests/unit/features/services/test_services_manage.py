@@ -17,9 +17,10 @@ from meshd.features.addresses import per_family
 from meshd.features.addresses.obtain import Recipient
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
-from meshd.features.services import manage, spec
-from meshd.features.services.dataplane import PORT_TAKEN
-from meshd.features.services.spec import ServiceRequest, ServiceUpdate
+from meshd.features.services import manage
+from meshd.features.services.balancing.dataplane import PORT_TAKEN
+from meshd.features.services.model import spec
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Kind, Rank, text_ip
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.attaching import ask

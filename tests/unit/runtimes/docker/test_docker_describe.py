@@ -8,8 +8,8 @@ from meshd.alarms import AlarmKind
 from meshd.core.state import compose
 from meshd.errors import BadRequest
 from meshd.features.endpoints.detach import detach
-from meshd.features.services import labelspec
-from meshd.features.services.declared import NOT_APPLIED
+from meshd.features.services.compose.declared import NOT_APPLIED
+from meshd.features.services.model import labelspec
 from meshd.model import UNKNOWN_NETNS, text_mac
 from meshd.runtimes.docker.describe import BAD_LABEL, Describer
 from meshd.runtimes.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, ContainerFacts

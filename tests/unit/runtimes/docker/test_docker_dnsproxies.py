@@ -15,7 +15,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.services import manage
-from meshd.features.services.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker import dnsproxies
 from meshd.runtimes.docker.sandboxes import Sandbox

@@ -12,7 +12,7 @@ from meshd.core.plan.elements import Usage
 from meshd.core.state.kubeservices import Forward, Forwarding
 from meshd.core.state.rulings import Flow
 from meshd.errors import KernelError
-from meshd.features.policy.chains import DENIED_S
+from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.model import text_ip
 from meshd.runtimes.kubernetes import health, link, saved
 from meshd.runtimes.kubernetes.enforcer import OFF_MARKER, PodEnforcer

@@ -14,7 +14,7 @@ with imports.sparingly():
 print(*{*imports.DEFERRED, "_hashlib", "rich"} & {*sys.modules})
 
 import hashlib, trio
-from meshd.features.services import probe
+from meshd.features.services.health import probe
 from meshd.core.state import lookup
 print(hashlib.sha256(b"abc").hexdigest()[:8], *lookup.difflib.get_close_matches("bleu", ["blue", "red"]))
 import ssl

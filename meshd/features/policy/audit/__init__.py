@@ -1,0 +1,1 @@
+"""Records denied flows, and suggests rules for them."""

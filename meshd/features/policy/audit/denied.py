@@ -1,0 +1,200 @@
+"""Collects the denied flows from all hosts' histories, each with the rule that would allow it."""
+
+import time
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Literal, cast
+
+import msgspec
+import trio
+
+from meshd.core.state.labels import Labels
+from meshd.features.hosts import queries
+from meshd.features.policy.audit.history import End, Flow, Seen
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.audit.recorder import AT_ONCE, Recorder
+from meshd.features.policy.audit.suggest import Suggester
+from meshd.features.policy.enforce import propagation
+from meshd.features.policy.model import requests
+from meshd.features.policy.model.peers import Role, endpoint_peer
+from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.selectors import OUTSIDE, Ports
+from meshd.model import NetworkId, text_ip
+from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+from meshd.system.agent.tables import Tables
+
+# If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
+CALLERS_MAX = 3
+
+
+class DeniedFlow(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
+    """A flow that no rule allowed, with its packet count.
+
+    ``from`` and ``to`` are each an endpoint's or service's name, an address, or the word "host".
+    ``from_labels`` and ``to_labels`` are the labels that they had at the time. The field ``host`` names the
+    host that counted the packets. ``direction`` says whether ingress or egress isolation denied them.
+    ``first_seen`` and ``last_seen`` are Unix times, or null if that host runs an earlier version.
+
+    ``remedy`` is the command that would allow the flow. It is empty if no selector fits one of the ends.
+    If many outside addresses used the same port, ``from_selector`` or ``to_selector`` is "outside", and
+    ``wider_remedy`` is the command that would allow every outside address.
+
+    ``network_policies`` is null, unless Kubernetes NetworkPolicy has denied the flow. It then lists the
+    policies that isolate the pod, as NAMESPACE/NAME, and there is no remedy.
+    """
+
+    network: str
+    source: str
+    destination: str
+    port: str
+    packets: int
+    verdict: Literal["dropped", "audit"]
+    direction: Literal["ingress", "egress"]
+    host: str
+    from_selector: str
+    to_selector: str
+    remedy: str
+    wider_remedy: str = ""
+    from_labels: Labels = ()
+    to_labels: Labels = ()
+    first_seen: float | None = None
+    last_seen: float | None = None
+    network_policies: tuple[str, ...] | None = None
+
+
+class Denials(msgspec.Struct, frozen=True):
+    """The denied flows, with the most packets first. ``warnings`` say why the list may be incomplete."""
+
+    flows: list[DeniedFlow]
+    warnings: list[str]
+
+
+# The request is a network's id, or None for all networks.
+QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
+
+
+async def collect(
+    cluster: Cluster, policies: Policies, other: OtherPolicy, network: NetworkId | None
+) -> Denials:
+    """Collect the denied flows of ``network``, or of all isolated networks.
+
+    All hosts are asked, because a host keeps the flows of endpoints that have ended.
+    """
+    isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
+    isolated |= any(other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
+    hosts = propagation.policy_hosts(cluster) if isolated else set()
+    if network is not None and cluster.networks[network].driver == "bridge":
+        hosts &= {cluster.me}
+    answers, silent = await queries.ask_live(cluster, hosts, QUERY, network)
+    flows = [flow for each in answers.values() for flow in each.flows]
+    warnings = sorted(warning for each in answers.values() for warning in each.warnings)
+    if silent:
+        warnings.append(f"no answer from {cluster.host_names(silent)}, so the list may be incomplete")
+    return Denials(sorted(flows, key=_rank), warnings)
+
+
+def _rank(flow: DeniedFlow) -> tuple[object, ...]:
+    return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
+
+
+async def answer(
+    tables: Tables,
+    clock: Clock,
+    policies: Policies,
+    recorder: Recorder,
+    wanted: NetworkId | None,
+) -> Denials:
+    """Report this host's denied flows, except those that the policy allows by now."""
+    await recorder.read()
+    async with recorder.lock:
+        kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
+    by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
+    for flow, seen in kept:
+        if wanted in (None, flow.network):
+            by_network.setdefault(flow.network, []).append((flow, seen))
+    # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
+    shown: dict[DeniedFlow, Seen] = {}
+    for network, flows in by_network.items():
+        for number, (each, seen) in enumerate(
+            _still_denied(tables, clock, policies, recorder, network, flows), 1
+        ):
+            if each is not None:
+                shown[each] = seen.plus(shown.get(each))
+            if not number % AT_ONCE:
+                await trio.lowlevel.checkpoint()
+    host = tables.host_name(tables.me)
+    warnings = [
+        f"{host} had no room for some denied flows of {tables.networks.display_name(id_)}, "
+        f"last on {time.strftime('%Y-%m-%d at %H:%M UTC', time.gmtime(at))}, so the list may be incomplete"
+        for id_, at in gaps.items()
+        if wanted in (None, id_) and id_ in tables.networks
+    ]
+    counted = (
+        msgspec.structs.replace(
+            each, packets=seen.packets, first_seen=round(seen.first, 3), last_seen=round(seen.last, 3)
+        )
+        for each, seen in shown.items()
+    )
+    return Denials([*counted], warnings)
+
+
+def _still_denied(
+    tables: Tables,
+    clock: Clock,
+    policies: Policies,
+    recorder: Recorder,
+    network: NetworkId,
+    flows: Sequence[tuple[Flow, Seen]],
+) -> Iterator[tuple[DeniedFlow | None, Seen]]:
+    """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
+    running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
+    ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
+    ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
+    suggester, ends = (Suggester(policies.of(network), [*running, *ended]), recorder.ends())
+    callers: dict[Hashable, set[Labels]] = {}
+    outsiders: dict[Hashable, set[bytes | None]] = {}
+    for flow, _ in flows:
+        callers.setdefault(_called_address(flow), set()).add(flow.source.labels)
+        for end in (flow.source, flow.destination):
+            if end.role is Role.OUTSIDE:
+                outsiders.setdefault(_own_port(flow), set()).add(end.ip)
+    shown, host = tables.networks.display_name(network) or "", tables.host_name(tables.me)
+    for flow, seen in flows:
+        if not ends.is_denied(flow, clock.wall_ms() / 1000 - seen.last):
+            yield None, seen
+            continue
+        source, destination = flow.source, flow.destination
+        group = text_ip(flow.group) if flow.group else ""
+        exact = (
+            suggester.caller(source.peer(), callers[_called_address(flow)]),
+            group or suggester.called(destination.peer(), flow.protocol, flow.target),
+        )
+        if flow.network_policies is not None:
+            exact = "", ""
+        many = flow.network_policies is None and len(outsiders.get(_own_port(flow), ())) > CALLERS_MAX
+        wide = tuple(
+            str(OUTSIDE) if many and end.role is Role.OUTSIDE else selector
+            for end, selector in zip((source, destination), exact, strict=True)
+        )
+        ports = [str(Ports(flow.protocol, flow.target, flow.target))]
+        described = DeniedFlow(
+            shown, source.name, group or destination.name, str(Ports(flow.protocol, flow.port, flow.port)), 0,
+            "audit" if flow.audit else "dropped", flow.direction, host, wide[0], wide[1],
+            requests.allow_command(shown, *exact, ports) if all(exact) else "",
+            requests.allow_command(shown, wide[0], wide[1], ports) if all(wide) and wide != exact else "",
+            source.labels, () if group else destination.labels, network_policies=flow.network_policies,
+        )  # fmt: skip
+        yield described, seen
+
+
+def _called_address(flow: Flow) -> Hashable:
+    """Return what a flow's source has called."""
+    end = flow.destination
+    return flow.group or (end.role, end.name, end.labels), flow.protocol, flow.target
+
+
+def _own_port(flow: Flow) -> Hashable:
+    """Return the isolated endpoint of a flow, with the flow's direction and port."""
+    own = flow.source if flow.direction == "egress" else flow.destination
+    return own.name, flow.direction, flow.protocol, flow.port

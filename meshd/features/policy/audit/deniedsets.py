@@ -1,0 +1,42 @@
+"""Decodes the nftables sets in which the kernel records denied flows (nftables/chains.py). No I/O."""
+
+import sys
+from typing import NamedTuple
+
+from meshd.core.plan.elements import Element, Usage, key_fields
+from meshd.features.policy.model.decide import INGRESS
+from meshd.features.policy.model.selectors import protocol_name
+from meshd.features.policy.nftables.chains import DENIED_S, OUTCOMES, SETS
+from meshd.features.policy.nftables.tables import DIRECTIONS, port_of
+
+_KINDS = ("denied", "denied_portless", "audited_group", "dropped_group")
+DENIED_SETS = tuple(f"{kind}{version}" for kind in _KINDS for version in (4, 6))
+_OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTCOMES.items()}
+
+
+class Denied(NamedTuple):
+    """A flow that the kernel has denied."""
+
+    device: str  # the bridge port of the isolated local endpoint
+    direction: str  # INGRESS or EGRESS
+    ip: bytes  # the address of the other end or, if there is a ``sender``, the packets' destination
+    protocol: str  # "tcp", "udp", "sctp", "icmp", or the number of another IP protocol
+    port: int  # the server's port, or 0
+    audit: bool  # the packets were delivered, because the isolation is in audit mode
+    packets: int
+    idle_s: float  # the time since the last packet
+    sender: bytes = b""  # for incoming multicast and broadcast frames, their source MAC
+    by_other: bool = False  # another policy has denied the flow (otherpolicy.py)
+
+
+def parse_denied(element: Element, usage: Usage) -> Denied:
+    """Decode an element of one of DENIED_SETS."""
+    _, second, ip, (number,), *port = key_fields(element, SETS)
+    if "_group" in element.set:
+        sender, direction, audit = second, INGRESS, element.set.startswith("audited")
+    else:
+        sender, (direction, audit) = b"", _OUTCOME_OF[int.from_bytes(second, sys.byteorder)]
+    return Denied(
+        port_of(element), direction, ip, protocol_name(number), int.from_bytes(b"".join(port), "big"),
+        audit, usage.packets, max(DENIED_S - usage.expires_s, 0), sender,
+    )  # fmt: skip

@@ -1,0 +1,161 @@
+"""Finds out who was at the two ends of a denied flow, and whether the policy still denies it."""
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.core.plan import names
+from meshd.core.state.internet import host_addresses, is_public
+from meshd.features.policy.audit.deniedsets import Denied
+from meshd.features.policy.audit.history import End, Flow
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.domains.replies import DomainRules
+from meshd.features.policy.model.decide import EGRESS, decide
+from meshd.features.policy.model.peers import Peer, Role, address_peer, endpoint_peer
+from meshd.features.policy.model.records import Policies
+from meshd.features.policy.nftables import groups
+from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
+from meshd.system.agent.tables import Tables
+
+ENDED_S = 3600  # how long a flow counts as denied if another policy cannot judge it again
+
+
+class Holder(NamedTuple):
+    """An endpoint that has or had a bridge port, an address or a MAC."""
+
+    id: EndpointId
+    endpoint: Endpoint
+    ended: float = float("inf")  # Unix seconds
+
+
+_Holders = dict[bytes | str, list[Holder]]  # each list is sorted by ``ended``
+
+
+class FlowEnds:
+    """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
+
+    def __init__(
+        self,
+        tables: Tables,
+        policies: Policies,
+        domain_rules: DomainRules,
+        other: OtherPolicy,
+        former: Iterable[Holder] = (),
+    ) -> None:
+        self._tables = tables
+        self._former = [*former]
+        self._policies, self._domains, self._other = policies, domain_rules, other
+        self._networks: dict[NetworkId, _Holders] = {}
+
+    def flow(self, denied: Denied, at: float) -> Flow | None:
+        """Describe a flow whose last packet came at the time ``at``.
+
+        Return None if its network is gone, or if another policy has denied it and now allows it.
+        """
+        own = _holder(self._devices, denied.device, at)
+        if own is None or (network := own.endpoint.network) not in self._tables.networks:
+            return None
+        egress, size, group = denied.direction == EGRESS, len(denied.ip), None
+        near = _endpoint_end(own.endpoint, size)
+        if denied.sender:
+            far = self._sender(network, denied.sender, size, at)
+        else:
+            far = self._identify(network, denied.ip, at)
+        if (egress or denied.sender) and groups.is_group(self._tables.networks[network], denied.ip):
+            group = denied.ip
+        if egress and far.role is Role.OUTSIDE:
+            far = End.of(far.name, far.peer()._replace(domains=self._domains.names(own.id, denied.ip)))
+        source, destination = (near, far) if egress else (far, near)
+        target = denied.port
+        if destination.role is Role.SERVICE:
+            targets = self._policies.of(network).services[destination.name].targets
+            target = targets.get((denied.protocol, denied.port), denied.port)
+        flow = Flow(
+            network, "egress" if egress else "ingress", denied.audit, source, destination,
+            denied.protocol, denied.port, target, group,
+        )  # fmt: skip
+        if not denied.by_other:
+            return flow
+        policies = self._other.denying(flow)
+        return None if policies is None else msgspec.structs.replace(flow, network_policies=policies)
+
+    def is_denied(self, flow: Flow, idle_s: float) -> bool:
+        """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago."""
+        if flow.network not in self._tables.networks:
+            return False
+        if flow.network_policies is not None:
+            return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
+        policy = self._policies.of(flow.network)
+        source, destination = self._peer(flow.source), self._peer(flow.destination)
+        if flow.group and groups.allows(policy, source, flow.group, flow.protocol, flow.target):
+            return False
+        if policy.selectors.domains and destination.role is Role.OUTSIDE:
+            caller = _holder(self._endpoints_on(flow.network), source.ip, float("inf"))
+            if caller and caller.endpoint.name == flow.source.name:
+                resolved = self._domains.names(caller.id, destination.ip)
+                destination = destination._replace(domains=destination.domains + resolved)
+        verdict = decide(policy, source, destination, flow.protocol, flow.target)
+        return flow.direction in verdict.dropped + verdict.audited
+
+    def _peer(self, end: End) -> Peer:
+        peer = end.peer()
+        if peer.role is not Role.OUTSIDE:
+            return peer
+        return peer._replace(internet=is_public(peer.ip) and peer.ip not in self._hosts)
+
+    def _identify(self, network: NetworkId, ip: bytes, at: float) -> End:
+        """Identify who had an address: a service, an endpoint, a host or something else."""
+        for name, service in self._policies.of(network).services.items():
+            if ip in service.ips:
+                return End.of(name, service.peer(ip))
+        if holder := _holder(self._endpoints_on(network), ip, at):
+            return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
+        peer = address_peer(self._tables.networks[network], ip)
+        if not any(ip):  # a NodePort's client (nftables/kubeproxy.py)
+            return End.of(peer.role.value, peer)
+        return End.of(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
+
+    def _sender(self, network: NetworkId, mac: bytes, size: int, at: float) -> End:
+        if holder := _holder(self._endpoints_on(network), mac, at):
+            return _endpoint_end(holder.endpoint, size)
+        if mac == names.gateway_mac(network):
+            return End(Role.HOST.value, Role.HOST)
+        return End(text_mac(mac), Role.UNKNOWN)
+
+    @cached_property
+    def _hosts(self) -> frozenset[bytes]:
+        return frozenset(host_addresses(self._tables.hosts.values()))
+
+    @cached_property
+    def _devices(self) -> _Holders:
+        found: _Holders = {}
+        for each in (*self._former, *self._running(self._tables.endpoints.of(self._tables.me))):
+            found.setdefault(names.veth(each.id), []).append(each)
+        return found
+
+    def _endpoints_on(self, network: NetworkId) -> _Holders:
+        """Return a network's endpoints by address and by MAC."""
+        if network not in self._networks:
+            found = self._networks[network] = {}
+            former = (each for each in self._former if each.endpoint.network == network)
+            for each in (*former, *self._running(self._tables.endpoints.on(network))):
+                for key in (*each.endpoint.ips, each.endpoint.mac):
+                    found.setdefault(key, []).append(each)
+        return self._networks[network]
+
+    def _running(self, ids: Iterable[EndpointId]) -> Iterable[Holder]:
+        return (Holder(id_, self._tables.endpoints[id_]) for id_ in ids)
+
+
+def _holder(holders: _Holders, key: bytes | str, at: float) -> Holder | None:
+    """Return the endpoint that had ``key`` at the time ``at``, or else the last one that had it."""
+    found = holders.get(key, [])
+    return next((each for each in found if at <= each.ended), found[-1] if found else None)
+
+
+def _endpoint_end(endpoint: Endpoint, size: int) -> End:
+    """Describe an endpoint with its address of ``size`` bytes, if it has one."""
+    ip = next((each for each in endpoint.ips if len(each) == size), b"")
+    return End.of(endpoint.name, endpoint_peer(endpoint, ip))

@@ -1,0 +1,205 @@
+"""Moves denied flows from the kernel into this host's history (history.py), and keeps that on disk.
+
+The kernel knows only bridge ports and addresses, and those outlive their endpoints or pass to others. So the
+flows are read in every housekeeping round, and at once when an endpoint ends.
+"""
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from meshd.core.plan.elements import Element
+from meshd.core.state.store import Change
+from meshd.errors import KernelError, StateError
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, Denied, parse_denied
+from meshd.features.policy.audit.flowends import FlowEnds, Holder
+from meshd.features.policy.audit.history import End, Flow, History, Saved, Seen
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.domains.replies import DomainRules
+from meshd.features.policy.enforce.enforcer import Enforcer
+from meshd.features.policy.model.peers import Role, endpoint_peer
+from meshd.features.policy.model.records import Policies
+from meshd.features.policy.nftables.chains import DENIED_MAX
+from meshd.model import Endpoint
+from meshd.system.agent.cluster import Cluster
+from meshd.system.storage import files
+
+log = structlog.get_logger("meshd.policy")
+
+FILE = "denied-flows.json"  # in state_dir
+SAVE_S = 60.0  # how long mere counts and times may stay unsaved; a new flow is saved at once
+# Each save rewrites the whole file. So beyond SMALL flows, saves are this much further apart for each flow.
+SMALL, PER_FLOW_S = 1000, 0.05
+WAIT_S = 60.0  # how long a flow stays in the kernel while the record or the labels of one end may yet arrive
+FORMER_S = 120.0  # how long an unassigned address still stands for the endpoint that had it
+PAUSE_S = 0.5  # the minimum interval between the readings that ending endpoints cause
+AT_ONCE = 250  # flows per turn of the event loop
+
+
+class Recorder:
+    """Keeps this host's denied flows."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        policies: Policies,
+        enforcer: Enforcer,
+        domain_rules: DomainRules,
+        other: OtherPolicy,
+    ) -> None:
+        self._domain_rules = domain_rules
+        self._other = other
+        self._enforcer = enforcer
+        self._policies = policies
+        self._cluster = cluster
+        self.history = History()
+        self.waiting: list[tuple[Flow, Seen]] = []
+        """The flows that the last reading left in the kernel, because one end is not fully known yet."""
+        self.lock = trio.Lock()
+        self._waiting_since: dict[Element, float] = {}
+        self._former: list[Holder] = []
+        self._ended = trio.Event()
+        self._path: Path | None = None  # set once the file has been read
+        self._changed, self._saved_at = False, 0.0
+
+    @property
+    def in_use(self) -> bool:
+        """Whether any policy may deny a flow on this host."""
+        return bool(self._policies.networks) or self._other.is_active()
+
+    def endpoint_changed(self, change: Change) -> None:
+        """Remember an endpoint that has ended, and have its flows read before its addresses are reused."""
+        before, after, cluster = change.former, change.body, self._cluster
+        if not isinstance(before, Endpoint) or not self._policies.of(before.network).isolations:
+            return
+        if isinstance(after, Endpoint) and after.created_ms == before.created_ms:
+            return
+        if not before.labels_pending:
+            self.history.add_ended(before.network, End.of(before.name, endpoint_peer(before)), self._now())
+            self._changed = True
+        if before.host == cluster.me or cluster.endpoints.at(before.network, cluster.me):
+            self._former.append(Holder(change.key.id, before, self._now()))
+            self._ended.set()
+
+    async def run(self) -> None:
+        """Load the history, and then read the kernel whenever an endpoint has ended."""
+        async with self.lock:
+            path = Path(self._cluster.settings.host.state_dir, FILE)
+            if saved := await trio.to_thread.run_sync(_load, path):
+                self.history.restore(saved)
+            self._path = path
+        try:
+            while True:
+                with contextlib.suppress(KernelError):  # the periodic job tries again, and logs the error
+                    await self.read()
+                await trio.sleep(PAUSE_S)
+                await self._ended.wait()
+                self._ended = trio.Event()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._save()
+
+    def ends(self, former: Iterable[Holder] = ()) -> FlowEnds:
+        """Return an object that identifies and judges flows as of now."""
+        return FlowEnds(self._cluster, self._policies, self._domain_rules, self._other, former)
+
+    async def read(self) -> None:
+        """Move the kernel's denied flows into the history. Raises KernelError."""
+        cluster, tables = self._cluster, self._enforcer.tables
+        async with self.lock:
+            began, found = self._now(), dict[Element, tuple[Denied, float]]()
+            in_use = any(policy.isolations for policy in self._policies.networks.values())
+            overflowed = False
+            for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
+                learned = await cluster.reconciler.learned(tables, name)
+                overflowed |= len(learned) >= DENIED_MAX
+                now = self._now()
+                found |= {
+                    each: (parse_denied(each, use), now) for each, use in learned.items() if use.packets
+                }
+                await trio.lowlevel.checkpoint()
+            if overflowed:
+                self.history.gaps |= {port.network: began for port in tables.ports.values()}
+            others, now = await self._other.denied(), self._now()
+            found |= {each: (denied, now) for each, denied in others.items() if denied}
+            if len(others) >= DENIED_MAX:
+                self.history.gaps |= dict.fromkeys(filter(self._other.covers, cluster.networks), began)
+            with trio.CancelScope(shield=True):  # or the next reading would count these packets again
+                is_urgent = await self._record(found, began)
+                pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
+                if abs(began - self._saved_at) >= pause:
+                    await self._save()
+                if done := found.keys() - others.keys() - self._waiting_since.keys():
+                    await cluster.reconciler.unlearn(tables, done)
+                if done := others.keys() - self._waiting_since.keys():
+                    await cluster.reconciler.unlearn(self._other.tables, done)
+            self._former = [each for each in self._former if began - each.ended < FORMER_S]
+
+    async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
+        """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
+        history, ends = self.history, self.ends(self._former)
+        earlier, self._waiting_since, self.waiting, is_new = self._waiting_since, {}, [], False
+        for number, (element, (denied, read_at)) in enumerate(found.items(), 1):
+            if not number % AT_ONCE:
+                await trio.lowlevel.checkpoint()
+            last = read_at - denied.idle_s
+            if (flow := ends.flow(denied, last)) is None:
+                continue
+            seen = Seen(denied.packets, min(earlier.get(element, last), last), last)
+            if _is_incomplete(flow) and now - seen.first < WAIT_S:
+                self._waiting_since[element] = seen.first
+                self.waiting.append((flow, seen))
+            else:
+                is_new |= history.add(flow, seen)
+                self._changed = True
+        if not history.is_full():
+            return is_new
+        needless = []
+        for number, flow in enumerate([*history.flows], 1):
+            if not number % AT_ONCE:
+                await trio.lowlevel.checkpoint()
+            if not ends.is_denied(flow, now - history.flows[flow].last):
+                needless.append(flow)
+        history.remove(needless)
+        await trio.to_thread.run_sync(history.trim, now)  # readers hold the lock
+        return False  # a port scan must not keep the disk busy
+
+    async def _save(self) -> None:
+        count, self._saved_at = len(self.history.flows), self._now()
+        self.history.expire(self._saved_at)
+        if self._path is None or not (self._changed or len(self.history.flows) < count):
+            return
+        try:
+            await trio.to_thread.run_sync(_store, self._path, self.history.saved())
+            self._changed = False
+        except StateError as error:
+            why = error.cause
+            log.warning("cannot save the denied flows", error=why, seldom=True)
+
+    def _now(self) -> float:
+        return self._cluster.clock.wall_ms() / 1000
+
+
+def _is_incomplete(flow: Flow) -> bool:
+    ends = (flow.source, flow.destination) if flow.group is None else (flow.source,)
+    return any(end.pending or end.role is Role.UNKNOWN for end in ends)
+
+
+def _load(path: Path) -> Saved | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Saved)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        log.warning("cannot read the saved denied flows", file=str(path), error=str(error))
+        with contextlib.suppress(OSError):
+            path.replace(path.with_suffix(files.REPLACED))
+        return None
+
+
+def _store(path: Path, saved: Saved) -> None:
+    files.write(path, msgspec.json.encode(saved).decode())

@@ -1,0 +1,1 @@
+"""Keeps the policy in force on this host."""

@@ -1,0 +1,198 @@
+"""Keeps a copy of the tracked connections outside nftables, so that they survive `nft flush ruleset`.
+
+The copy consists of dumps of the sets, and of the rules' log of the entries that they have added and deleted
+since. Both stay as raw bytes until they are needed, so a connection costs the daemon next to nothing. A dump
+can miss entries while the set changes, which is why the previous one is kept too.
+"""
+
+import contextlib
+import errno
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from meshd.core.plan import elements, names
+from meshd.core.plan.claims import CONNECTION_LOG_GROUP
+from meshd.core.plan.elements import PREFIX, Element, Elements, Usage, Value
+from meshd.errors import KernelError
+from meshd.features.policy.nftables.chains import SETS
+from meshd.features.policy.nftables.fragments import FAMILY, IN
+from meshd.features.policy.nftables.reusedports import is_lingering
+from meshd.features.policy.nftables.tables import port_of
+from meshd.features.policy.nftables.tracking import LASTING
+from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel.firewall import nflog, nftelements
+from meshd.system.kernel.netlink import netlink
+
+log = structlog.get_logger()
+
+LOG_BYTES = 8 << 20  # a log of this size asks for a new dump; at twice the size it stops growing
+# The most connections of endpoints that are not isolated to restore. Loading them delays the repair.
+RESTORED_OPEN_MAX = 20_000
+
+_PORTED = {*elements.PROTOCOLS.values()}
+_IPV6_FRAGMENT = 44
+
+
+class Period(msgspec.Struct, array_like=True):
+    """A dump of the sets, and the log from just before that dump until the next one."""
+
+    dump: dict[str, list[bytes]] = {}
+    log: list[bytes] = []
+
+
+class Connections:
+    """The copy of this host's tracked connections. Methods block, and may be called from any thread."""
+
+    def __init__(self, table: str, path: Path) -> None:
+        self._table = table
+        self._path = path  # holds the copy while no daemon runs
+        self._lock = threading.Lock()
+        self._log: nflog.PacketLog | None = None
+        self._periods = [Period()]
+
+    def listen(self) -> int:
+        """Take in what the rules have logged. Return the log's size in bytes since the last dump."""
+        with self._lock:
+            if self._log is None:
+                with contextlib.suppress(OSError, msgspec.MsgspecError):
+                    saved = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Period])
+                    self._periods = saved or self._periods
+                try:
+                    self._log = nflog.PacketLog(CONNECTION_LOG_GROUP)
+                except KernelError as error:
+                    log.debug("new connections cannot be followed", error=error.what)
+                    return 0
+            chunks, size = self._log.take(), sum(map(len, self._periods[-1].log))
+            if size < 2 * LOG_BYTES:
+                self._periods[-1].log += chunks
+            return size + sum(map(len, chunks))
+
+    def refresh(self) -> dict[str, list[bytes]]:
+        """Dump the sets, and return the dump. Raises KernelError."""
+        self.listen()
+        dump = self.dump(LASTING)
+        with self._lock:
+            if dump:  # otherwise the table is missing, and the copy is about to be needed
+                self._periods = [self._periods[-1], Period(dump)]
+        self.save()
+        return dump
+
+    def save(self) -> None:
+        """Write the copy to its file, for the next daemon."""
+        self.listen()
+        with self._lock, contextlib.suppress(OSError):
+            draft = self._path.with_suffix(".new")
+            draft.touch(0o600)
+            draft.write_bytes(msgspec.msgpack.encode(self._periods))
+            draft.replace(self._path)
+
+    def close(self) -> None:
+        """Stop following new connections, and forget those in memory."""
+        with self._lock:
+            if self._log is not None:
+                self._log.close()
+            self._log, self._periods = None, [Period()]
+
+    def dump(self, sets: Iterable[str]) -> dict[str, list[bytes]]:
+        """Dump nftables sets, for ``entries``. Missing sets are left out. Raises KernelError."""
+        found: dict[str, list[bytes]] = {}
+        with failures.as_kernel_error("the tracked connections"):
+            link = netlink.Netlink(netlink.NETLINK_NETFILTER)
+        with contextlib.closing(link):
+            for name in sets:
+                chunks: list[bytes] = []
+                try:
+                    link.dump_once(
+                        nftelements.dump_request(FAMILY, self._table, PREFIX + name), chunks.append
+                    )
+                except KernelError as error:
+                    if error.errno != errno.ENOENT:
+                        raise
+                else:
+                    found[name] = chunks
+        return found
+
+    def starting(self, read: Callable[[str], Elements], isolated: Collection[str]) -> Elements:
+        """Return the learned elements that a new table starts with, besides those of the table it replaces.
+
+        ``read`` reads a set of that table. ``isolated`` are the bridge ports of the isolated endpoints.
+        """
+        self.listen()
+        if read("tracking"):
+            return {}
+        ports = {*bridge_ports().values()}
+        found = {Element("legacy", each.key): b"" for each in read("watched")}
+        found |= {Element("unsure", elements.encode(("ifname",), [name])): b"" for name in ports}
+        with self._lock:
+            periods = [*self._periods]
+        room = RESTORED_OPEN_MAX
+        for entry in reversed(_replayed(periods) if ports else {}):
+            if (name := port_of(entry)) in isolated:
+                found[entry] = b""
+            elif name in ports and room:
+                found[entry], room = b"", room - 1
+        return found
+
+
+def bridge_ports() -> dict[int, str]:
+    """Return the names of the endpoints' bridge ports that exist in the kernel, by interface index."""
+    return {index: name for index, name in interfaces.names().items() if name.startswith(names.VETH)}
+
+
+def entries(dump: Mapping[str, Iterable[bytes]]) -> Iterator[tuple[Element, Usage]]:
+    """Yield the elements in a dump of sets, with their remaining lifetime."""
+    for name, chunks in dump.items():
+        for chunk in chunks:
+            yield from nftelements.parse_usage(name, chunk)
+
+
+def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
+    """Return the entries that the sets held last, oldest first."""
+    found: dict[Element, None] = {}
+
+    def add(entry: Element) -> None:
+        kind, _, rest = entry.set.partition("_")
+        back = f"out{rest[-1]}" if rest.startswith(IN) else f"{IN}{rest[-1]}"
+        if kind != "others":  # pings may run in both directions at once
+            found.pop(Element(f"{kind}_{back}", entry.key), None)
+        found[entry] = None
+
+    devices = bridge_ports()
+    for period in periods:
+        for entry, usage in entries({name: period.dump.get(name, ()) for name in LASTING}):
+            if elements.fits(SETS[entry.set], entry.key, b"") and not is_lingering(entry, usage):
+                add(entry)
+        for logged in nflog.parse(period.log):
+            if (change := _change(logged, devices)) is None:
+                continue
+            if change[0] == "+":
+                add(change[1])
+            else:
+                found.pop(change[1], None)
+    return found
+
+
+def _change(logged: nflog.LoggedPacket, devices: Mapping[int, str]) -> tuple[str, Element] | None:
+    """Return "+" or "-" and the entry that a logged packet has added or deleted. None if it is not ours."""
+    words, packet = logged.prefix.split(), logged.packet
+    if len(words) != 3 or words[1] not in LASTING or len(packet) < (20 if words[1][-1] == "4" else 41):
+        return None
+    sign, name, way = words
+    if name.endswith("4"):
+        protocol, ends, at = packet[9], (packet[12:16], packet[16:20]), 4 * (packet[0] & 0xF)
+    else:
+        protocol, at = (packet[40], 48) if packet[6] == _IPV6_FRAGMENT else (packet[6], 40)
+        ends = packet[8:24], packet[24:40]
+    ports = (packet[at : at + 2], packet[at + 2 : at + 4]) if protocol in _PORTED else (bytes(2), bytes(2))
+    device = devices.get(logged.out_ifindex if way == IN else logged.in_ifindex)
+    if device is None or len(ports[1]) != 2:
+        return None
+    peer, own = (0, 1) if way == IN else (1, 0)
+    fields: list[Value] = [device, ends[peer], ports[own], ports[peer]]
+    if name.startswith("others"):
+        fields.insert(2, protocol)
+    return sign, Element(name, elements.encode(SETS[name].key, fields))

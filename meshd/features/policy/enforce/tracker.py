@@ -1,0 +1,156 @@
+"""Looks after the tracked connections: keeps their copy current, and deletes unwanted entries."""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping
+
+import structlog
+import trio
+
+from meshd.core.plan.elements import IFNAME_BYTES, Element, Usage, key_fields
+from meshd.errors import KernelError
+from meshd.features.policy.enforce import connections
+from meshd.features.policy.enforce.connections import Connections
+from meshd.features.policy.nftables.chains import SETS
+from meshd.features.policy.nftables.fragments import OUT
+from meshd.features.policy.nftables.portroles import ROLE_SETS
+from meshd.features.policy.nftables.reusedports import is_lingering
+from meshd.features.policy.nftables.tables import PolicyTables, port_of
+from meshd.features.policy.nftables.tracking import HALF_CLOSED, HALF_CLOSED_S, IDLE_S, LASTING, LASTING_MAX
+from meshd.system.agent import wakeups
+from meshd.system.agent.reconcile import Reconciler
+
+log = structlog.get_logger()
+
+LISTEN_S = 5.0
+DUMP_S = 60.0
+DUMP_SHARE = 0.02  # dumps take at most this share of the time, however large the sets are
+PRUNE_S = 600.0  # how often the entries of deleted bridge ports are deleted
+CROWDED = LASTING_MAX // 2  # a set with more entries is cut back, at the expense of its largest users
+_ENTRY_BYTES = 50  # the least that an entry takes in a dump
+
+_OPENED_FLOWS = tuple(f"{name}_{OUT}{version}" for name in ("flows", "others") for version in (4, 6))
+_PORT_HISTORY = ("unsure", "legacy")
+
+
+class Tracker:
+    """The daemon's part in connection tracking. The rules work without it while it is down."""
+
+    def __init__(self, reconciler: Reconciler, tables: PolicyTables, copy: Connections) -> None:
+        self._reconciler = reconciler
+        self._tables = tables
+        self._copy = copy
+        self._released: set[bytes] = set()
+        self._wake = trio.Event()
+        self._dump_at = 0.0
+        self._prune_at = 0.0
+
+    def endpoint_ended(self, ips: set[bytes], port: str = "") -> None:
+        """End the flows that were opened to these addresses or from this bridge port, for their next owner.
+
+        Datagrams would otherwise pass as replies to its predecessor's. TCP needs no such step, because a
+        segment cannot open a connection without a SYN.
+        """
+        if self._tables.ports:
+            self._released.update(ips, [port.encode().ljust(IFNAME_BYTES, b"\0")] if port else [])
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Do the periodic work until cancelled, and then save the copy for the next daemon."""
+        try:
+            while True:
+                try:
+                    await self._step()
+                except KernelError as error:
+                    log.debug("the tracked connections could not be read", error=error.what)
+                with trio.move_on_at(wakeups.after(LISTEN_S)):
+                    await self._wake.wait()
+                self._wake = trio.Event()
+        finally:
+            if self._tables.tracked:
+                self._copy.save()
+            self._copy.close()
+
+    async def _step(self) -> None:
+        released, self._released = self._released, set()
+        if released:
+            await self._delete(await trio.to_thread.run_sync(self._flows_of, released))
+        if not self._tables.tracked:
+            return
+        now = trio.current_time()
+        if self._copy.listen() < connections.LOG_BYTES and now < self._dump_at:
+            return
+        began = time.monotonic()
+        dump = await trio.to_thread.run_sync(self._copy.refresh, abandon_on_cancel=True)
+        self._dump_at = now + max(DUMP_S, (time.monotonic() - began) / DUMP_SHARE)
+        crowded = any(sum(map(len, chunks)) > CROWDED * _ENTRY_BYTES for chunks in dump.values())
+        if crowded or now >= self._prune_at:
+            self._prune_at = now + PRUNE_S
+            await self._delete(await trio.to_thread.run_sync(self._unwanted, dump, abandon_on_cancel=True))
+
+    def _flows_of(self, ends: set[bytes]) -> list[Element]:
+        """Return the entries with one of these packed addresses or names of bridge ports."""
+        dump = self._copy.dump([*_OPENED_FLOWS, *_PORT_HISTORY])
+        likely = {name: [c for c in chunks if any(end in c for end in ends)] for name, chunks in dump.items()}
+        return [each for each, _ in connections.entries(likely) if ends & {*key_fields(each, SETS)[:2]}]
+
+    def _unwanted(self, dump: Mapping[str, list[bytes]]) -> list[Element]:
+        more = self._copy.dump([*HALF_CLOSED, *ROLE_SETS, *_PORT_HISTORY])
+        return [*unwanted(dict(connections.entries({**dump, **more})), connections.bridge_ports().values())]
+
+    async def _delete(self, entries: list[Element]) -> None:
+        if entries:
+            await self._reconciler.unlearn(self._tables, entries)
+
+
+def unwanted(
+    entries: Mapping[Element, Usage], ports: Iterable[str], most: int = CROWDED
+) -> Iterator[Element]:
+    """Yield the entries of deleted bridge ports, and those that must go to leave ``most`` in each set.
+
+    Half-closed connections go after HALF_CLOSED_S: they are what a peer leaves behind when it vanishes. In a
+    crowded set, only the bridge ports with the most entries lose any.
+    """
+    existing = {*ports}
+    by_set: dict[str, dict[str, list[Element]]] = defaultdict(lambda: defaultdict(list))
+    for entry, usage in entries.items():
+        if port_of(entry) not in existing:
+            yield entry
+        elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _half_closed_elements(entry, entries)):
+            yield from (entry, *halves)
+        elif entry.set in LASTING and not is_lingering(entry, usage):
+            by_set[entry.set][port_of(entry)].append(entry)
+    for by_port in by_set.values():
+        share = _fair_limit([*map(len, by_port.values())], most)
+        for own in (each for each in by_port.values() if len(each) > share):
+            for entry in _least_needed(own, entries, share // 2)[: len(own) - share]:
+                yield from (entry, *_half_closed_elements(entry, entries))
+
+
+def _least_needed(own: list[Element], entries: Mapping[Element, Usage], per_peer: int) -> list[Element]:
+    """Sort one port's entries: those beyond a peer's ``per_peer`` first, then half-closed, then idle ones."""
+    ranked = sorted(own, key=lambda each: (not _half_closed_elements(each, entries), entries[each].expires_s))
+    left = Counter(key_fields(each, SETS)[1] for each in own)
+    excess: list[Element] = []
+    others: list[Element] = []
+    for entry in ranked:
+        peer = key_fields(entry, SETS)[1]
+        left[peer] -= 1
+        (excess if left[peer] >= per_peer else others).append(entry)
+    return excess + others
+
+
+def _half_closed_elements(entry: Element, entries: Container[Element]) -> list[Element]:
+    """Return the elements that mark a TCP connection as half-closed."""
+    marks = (Element(name, entry.key) for name in HALF_CLOSED if entry.set.startswith("open"))
+    return [each for each in marks if each in entries]
+
+
+def _fair_limit(counts: list[int], most: int) -> int:
+    """Return the highest limit for each count that keeps their sum within ``most``, but at least 1."""
+    left = len(counts)
+    for count in sorted(counts):
+        if count * left > most:
+            return max(1, most // left)
+        most, left = most - count, left - 1
+    return max(counts)

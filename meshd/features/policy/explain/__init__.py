@@ -1,0 +1,1 @@
+"""Explains verdicts for `policy test` and `trace`."""

@@ -1,0 +1,1 @@
+"""Selectors, rules and what they allow. No I/O."""

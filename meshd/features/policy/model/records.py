@@ -1,0 +1,151 @@
+"""Builds the records of rules and isolations, and derives each network's policy from them. No I/O.
+
+A record's id is a hash of its content, so hosts that write different rules never overwrite each other.
+
+Records arrive in any order, and a host that has only some of them must not allow more than the operator ever
+did. A missing rule is safe, because rules only allow. But if isolation B replaces A, the tombstone of A could
+arrive before B and leave the endpoints open. So an isolation's tombstone lists the isolations that remain,
+and a host ignores the tombstone until it has them all.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.core.state import edits
+from meshd.core.state.store import Change
+from meshd.features.policy.model.decide import Delta, Policy
+from meshd.features.policy.model.rules import Served
+from meshd.model import ID_BYTES, HostId, Isolation, Item, Kind, NetworkId, Rule
+
+KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
+
+Entry = Rule | Isolation
+
+
+def id_of(entry: Entry) -> bytes:
+    """Return the id of a rule's or an isolation's record."""
+    if isinstance(entry, Rule):
+        text = " ".join(("rule", entry.source, entry.destination, *entry.ports))
+    else:
+        text = f"isolation {entry.selector} {entry.egress:d} {entry.audit:d}"
+    return hashlib.blake2b(
+        entry.network + text.encode(), digest_size=ID_BYTES, person=b"meshd policy"
+    ).digest()
+
+
+def kind_of(entry: Entry, *, local: bool) -> Kind:
+    """Return the record kind of a rule or an isolation. ``local`` means that its network is host-local."""
+    if isinstance(entry, Rule):
+        return Kind.LOCAL_RULE if local else Kind.RULE
+    return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
+
+
+def entry_record(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
+    """Build the record that adds a rule or an isolation. ``before`` is its earlier record or tombstone."""
+    version = edits.update(before, writer, now_ms)
+    return edits.with_ancestry(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
+
+
+def tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
+    """Return the tombstone of a record. ``staying`` are the isolations that remain on its network.
+
+    Without ``now_ms``, the tombstone outranks only this version of the record, and no later addition.
+    """
+    body = item.body
+    if isinstance(body, Isolation):
+        after = tuple(sorted((each.id, each.version.counter) for each in staying))
+        body = msgspec.structs.replace(body, after=after)
+    version = edits.update(item, writer, now_ms)
+    return edits.with_ancestry(item, Item(item.kind, item.id, version, body, dead=True))
+
+
+class Update(NamedTuple):
+    """What one record changed in a network's policy."""
+
+    network: NetworkId
+    permits: Delta = Delta()
+    isolations: bool = False  # the isolations in force have changed
+    service: str = ""  # the name of a service that has changed
+
+
+class Policies:
+    """The policies of all networks."""
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[Update], None]] = []
+        """Called after each change that affects what is allowed."""
+        self.networks: dict[NetworkId, Policy] = {}
+        """The policy of each network that has, or once had, a rule, an isolation or a service."""
+        self._isolations: dict[NetworkId, dict[bytes, Item]] = {}  # isolation records and their tombstones
+
+    def of(self, network: NetworkId) -> Policy:
+        """Return a network's policy, which is empty if it has none."""
+        return self.networks.get(network) or Policy()
+
+    def follow(self, change: Change) -> None:
+        """Update a network's policy after the record of a rule or an isolation has changed."""
+        item, id_ = change.item, change.key.id
+        body, before = getattr(item or change.before, "body", None), getattr(change.before, "body", None)
+        if isinstance(body, Entry) and isinstance(before, Entry) and before.network != body.network:
+            # The record has moved to another network (only a forged one can): remove it from the old one.
+            self.follow(Change(change.key, None, change.before))
+        if isinstance(body, Rule):
+            live = item is not None and not item.dead
+            delta = self._policy(body.network).put_rule(id_, body if live else None)
+            self._notify(Update(body.network, delta))
+        elif isinstance(body, Isolation):
+            items = self._isolations.setdefault(body.network, {})
+            if item is None:
+                items.pop(id_, None)
+            else:
+                items[id_] = item
+            policy, now = self._policy(body.network), _in_force(items)
+            changed = _rejecting(now) != _rejecting(policy.isolations)
+            policy.set_isolations(now)
+            self._notify(Update(body.network, isolations=changed))
+
+    def put_service(self, network: NetworkId, name: str, service: Served | None) -> None:
+        """Apply a change of a service. ``service`` is None if it was removed."""
+        policy = self._policy(network)
+        if policy.services.get(name) != service:
+            self._notify(Update(network, policy.put_service(name, service), service=name))
+
+    def _policy(self, network: NetworkId) -> Policy:
+        if network not in self.networks:
+            self.networks[network] = Policy()
+        return self.networks[network]
+
+    def _notify(self, update: Update) -> None:
+        if update != Update(update.network):
+            for listener in self.listeners:
+                listener(update)
+
+
+def _rejecting(isolations: Mapping[bytes, Isolation]) -> dict[bytes, bool]:
+    return {id_: each.reject for id_, each in isolations.items()}
+
+
+def is_same(one: Entry, other: object) -> bool:
+    """Return whether ``other``, the body of a record with the id of ``one``, has the same options."""
+    return other is not None and getattr(one, "reject", False) == getattr(other, "reject", False)
+
+
+def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
+    """Return the isolations to enforce, given a network's isolation records and tombstones.
+
+    A tombstone lists the isolations that remain after the removal. Until this host has all of those, the
+    removed isolation stays in force.
+    """
+
+    def has(id_: bytes, counter: int) -> bool:
+        return id_ in items and items[id_].version.counter >= counter
+
+    return {
+        id_: item.body
+        for id_, item in items.items()
+        if isinstance(item.body, Isolation)
+        and not (item.dead and all(has(*each) for each in item.body.after))
+    }

@@ -1,0 +1,20 @@
+"""Extracts what network policy needs to know about a service: its backends, ports and addresses. No I/O."""
+
+from meshd.core.state import compose
+from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.selectors import Form, Selector
+from meshd.features.services.model import spec
+from meshd.model import Service
+
+
+def served(name: str, settings: spec.Settings, ips: tuple[bytes, ...] = ()) -> Served:
+    """Return the backend selector, port mapping and addresses of a service, for network policy."""
+    labels = ",".join(sorted(settings.selector))
+    targets = {(each.protocol, each.port): each.target for each in spec.port_maps(settings.ports)}
+    return Served(Selector(Form.LABELS, labels) if labels else Selector(Form.NAME, name), targets, ips)
+
+
+def owner_labels(service: Service) -> tuple[str, ...]:
+    """Return the labels of the Compose service that has declared a service, or () if none has."""
+    project, _, name = ("" if service.selector else service.owner).partition("/")
+    return (f"{compose.PROJECT}={project}", f"{compose.SERVICE}={name}") if project else ()

@@ -1,0 +1,83 @@
+"""Finds the selectors that match no endpoint, as happens after a typing error. No I/O."""
+
+from collections.abc import Container, Iterable, Mapping
+
+from meshd.features.policy.model.peers import Role, endpoint_peer
+from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.selectors import (
+    DOMAIN_PREFIX,
+    INTERNET_WORD,
+    SERVICE_INTERNET,
+    Form,
+    Selector,
+    SelectorIndex,
+)
+from meshd.model import Endpoint
+
+BY_IDENTITY = (Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
+
+
+def unmatched(
+    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Mapping[str, Served]
+) -> list[Selector]:
+    """Return those of ``selectors`` that name labels, an endpoint or a service, but match no endpoint."""
+    meanings = {each: _interpretations(each, services) for each in selectors if each.form in BY_IDENTITY}
+    index = SelectorIndex()
+    for each in {each for found in meanings.values() for each in found}:
+        index.count(each, 1)
+    used = {each for endpoint in endpoints if meanings for each in index.matching(endpoint_peer(endpoint))}
+    return [selector for selector, found in meanings.items() if used.isdisjoint(found)]
+
+
+def _interpretations(selector: Selector, services: Mapping[str, Served]) -> list[Selector]:
+    if selector.form is not Form.NAME_OR_SERVICE:
+        return [selector]
+    service = services.get(selector.value)
+    return [Selector(Form.NAME, selector.value), *([service.backends] if service else [])]
+
+
+def keyword_note(
+    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Container[str]
+) -> list[str]:
+    """Return a note if the keyword ``internet`` is used where an endpoint or a service has that name."""
+    if all(each.form is not Form.INTERNET for each in selectors):
+        return []
+    if INTERNET_WORD in services:
+        return [f"{INTERNET_WORD} means all public addresses; for the service, write {SERVICE_INTERNET}"]
+    if any(INTERNET_WORD in endpoint_peer(each).names for each in endpoints):
+        return [f"{INTERNET_WORD} means all public addresses; for the endpoint, write name:internet"]
+    return []
+
+
+def has_containers(endpoints: Iterable[Endpoint]) -> bool:
+    """Return whether there is an endpoint that a selector could match. The hosts' own do not count."""
+    return any(endpoint_peer(each).role is Role.ENDPOINT for each in endpoints)
+
+
+def no_match(network: str, selectors: Iterable[Selector]) -> str:
+    """Say that selectors match no endpoint."""
+    return f"no endpoint on {network} matches {' or '.join(map(str, selectors))}"
+
+
+def service_advice(name: str) -> str:
+    """Say what to write in place of a Kubernetes Service's DNS name. Return "" for any other name."""
+    match name.split("."):
+        case [service, namespace, "svc"] | [service, namespace, "svc", *_, "local"]:
+            return f"give the Service's ClusterIP instead: kubectl -n {namespace} get service {service}"
+    return ""
+
+
+def advice(selector: Selector) -> str:
+    """Return "; " and a tip if a selector looks like a common mistake, or else ""."""
+    if selector.form is not Form.NAME_OR_SERVICE:
+        return ""
+    if selector.value in ("all", "any"):
+        return "; to select everything, write *"
+    if hint := service_advice(selector.value):
+        return f"; {hint}"
+    if "." in selector.value:
+        return (
+            f"; for a DNS name, write {DOMAIN_PREFIX}{selector.value}, and for an endpoint, "
+            "leave out its network and domain"
+        )
+    return ""

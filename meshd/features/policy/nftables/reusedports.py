@@ -1,0 +1,118 @@
+"""The nftables rules that track TCP connections whose addresses and ports were used just before. No I/O.
+
+A set element that a rule deletes stays in its hash bucket until the kernel's next scan, up to a minute later.
+With 16 such copies of one key, the kernel begins to refuse that key, however empty the set is. So successive
+connections between the same ports share one entry in ``open`` (tracking.py), and change only its timeout.
+Each paragraph below begins with the name of the chain that it describes.
+
+``reopen``: a SYN-ACK has found an earlier connection. The set ``reused`` diverts the ports to these rules.
+
+``linger``: shortens the timeout at a FIN or a reset. A mark in ``half`` would have to be deleted again, so
+``fins`` holds the sequence number that the first FIN acknowledged, which differs for each connection. If the
+other end sends more data before its own FIN, the entry expires like that of a half-closed connection.
+
+``bare_ack``: does not renew the entry, because such a segment follows the last FIN.
+
+The rules are an extension (plan/rulesets.py), for the same reason as those of hostreplies.py.
+"""
+
+from collections.abc import Iterable
+
+from meshd.core.plan.claims import HEALTH_CHECK
+from meshd.core.plan.elements import Element, Usage
+from meshd.features.policy.nftables.fragments import (
+    ADDRESSES,
+    BACK,
+    FAMILY,
+    NUMBER,
+    PORT,
+    learned_set,
+    render,
+    words,
+)
+from meshd.features.policy.nftables.tracking import BRIEF_MAX, BRIEF_S, HALF_CLOSED_S, log_statement
+
+LINGER_S = 30  # how long the entry of a closed connection waits for the next one
+
+_CHAINS = """
+	chain m_reopen_$here {
+		$flow @m_open_$way$v $log_end delete @m_open_$way$v { $flow }
+		delete @m_brief_$way$v { $any_flow }
+		delete @m_half_in$v { $flow } delete @m_half_out$v { $flow }
+		delete @m_closed_in$v { $flow } delete @m_closed_out$v { $flow }
+		$flow @m_open_$back$v update @m_open_$back$v { $flow } $log_open
+		update @m_reused$v { $flow }
+	}
+
+	chain m_bare_ack_$here {
+		$any_flow @m_brief_$way$v jump m_establish_$here
+		goto m_unsettled_$here
+	}
+"""
+
+_LINGER = """
+	chain m_linger_$role {
+		update @m_reused$v { $flow }
+		tcp flags & rst == rst update @m_open_$opened$v { $flow timeout $linger } $log_end return
+		$sent @m_fins_$back update @m_open_$opened$v { $flow timeout $linger } $log_end return
+		update @m_open_$opened$v { $flow timeout $half_closed }
+		update @m_fins_$way { $acknowledged }
+	}
+"""
+
+# Each line names a chain of tracking.py, and a rule that goes before that chain's own.
+_FIRST_RULES = """\
+[request] m_tcp_$here tcp flags & (fin | syn | rst | psh) == 0 $flow @m_reused$v $cls != $health \
+goto m_bare_ack_$here
+[request] m_establish_$here $flow @m_reused$v $flow @m_open_$opened$v return
+[reply] m_answered_$here $flow @m_open_$opened$v goto m_reopen_$here
+[reply] m_answered_$here $flow @m_closed_$opened$v goto m_reopen_$here
+m_end_$role $flow @m_reused$v goto m_linger_$role
+m_end_$role tcp flags & rst == rst update @m_closed_$opened$v { $flow }
+"""
+
+
+def is_lingering(entry: Element, usage: Usage) -> bool:
+    """Return whether an entry belongs to a TCP connection that has ended."""
+    return entry.set.startswith("open") and usage.expires_s <= LINGER_S
+
+
+def linger_words(way: str) -> dict[str, str]:
+    """Return the words of the chain ``linger``."""
+    ports = render("$device . $own_port . $peer_port", words(way, 4))
+    return {
+        "sent": f"{ports} . @th,32,32",
+        "acknowledged": f"{ports} . @th,64,32",
+        "linger": f"{LINGER_S}s",
+        "half_closed": f"{HALF_CLOSED_S}s",
+    }
+
+
+def sets(versions: Iterable[int]) -> str:
+    """Declare the rules' own sets."""
+    keys = {f"reused{v}": f"type {PORT} . {ADDRESSES[v]} . {NUMBER} . {NUMBER}" for v in versions}
+    keys |= {f"fins_{way}": f"typeof {linger_words(way)['acknowledged']}" for way in BACK}
+    return "".join(learned_set(name, key, BRIEF_S, BRIEF_MAX) for name, key in keys.items())
+
+
+def extension(table: str) -> str:
+    """Return the nft script that adds the rules to the policy's table."""
+    chains = entries = ""
+    for way, back in BACK.items():
+        for version in ADDRESSES:
+            chains += render(
+                _CHAINS,
+                words(way, version),
+                log_end=log_statement("-", f"open_{way}{version}", way),
+                log_open=log_statement("+", f"open_{back}{version}", way),
+            )
+            for opened in BACK:
+                said = words(way, version, opened)
+                chains += render(
+                    _LINGER,
+                    said | linger_words(way),
+                    log_end=log_statement("-", f"open_{opened}{version}", way),
+                )
+                for rule in reversed(render(_FIRST_RULES, said, health=HEALTH_CHECK).splitlines()):
+                    entries += f"insert rule {FAMILY} {table} {rule}\n"
+    return f"table {FAMILY} {table} {{\n{sets(ADDRESSES)}{chains}}}\n{entries}"

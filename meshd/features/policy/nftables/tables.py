@@ -1,0 +1,400 @@
+"""The nftables ruleset that enforces policy on the bridge ports of isolated local endpoints. No I/O."""
+
+import contextlib
+import ipaddress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from typing import NamedTuple
+
+from meshd.core.plan import names
+from meshd.core.plan.elements import Element, Elements, key_fields
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.features.policy.domains.lookups import Lookups, Resolved
+from meshd.features.policy.model.decide import EGRESS, INGRESS, Mode
+from meshd.features.policy.model.peers import endpoint_peer
+from meshd.features.policy.model.records import Policies, Update
+from meshd.features.policy.model.requests import check_attach
+from meshd.features.policy.nftables import groups, hostreplies, masqueraded, reusedports
+from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
+from meshd.features.policy.nftables.classes import ClassNumbers, Index, NetworkElements, Side, version_of
+from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, reduced_forms
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
+
+DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
+_ISOLATING = ("watched", "enforced_in", "enforced_out")  # the sets that show that a bridge port was isolated
+
+
+class Port(NamedTuple):
+    """The bridge port of an isolated local endpoint."""
+
+    name: str
+    network: NetworkId
+    sides: frozenset[Side]
+
+
+class PolicyTables(Ruleset):
+    """The nftables tables ``meshd_policy``, which only track connections until an endpoint is isolated.
+
+    The constructor takes the cluster's lookup tables themselves, not copies. Reported changes are collected,
+    and become nftables set elements just before the next kernel write. So a burst of records costs one
+    transaction.
+    """
+
+    def __init__(
+        self,
+        me: HostId,
+        policies: Policies,
+        networks: Mapping[NetworkId, Network],
+        endpoints: EndpointIndex,
+        attachments: Mapping[EndpointId, Attachment],
+    ) -> None:
+        super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
+        self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
+        self.reduced = reduced_forms(self)
+        self.ports: dict[EndpointId, Port] = {}
+        self.leaving: set[str] = set()
+        """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
+        self.lost: dict[NetworkId, set[str]] = {}
+        """For each network whose policy records are lost: the bridge ports that keep their previous rules."""
+        self.recorded: set[NetworkId] = set()
+        """The networks for which this host has an isolation record, even a tombstone."""
+        self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
+        """Returns the bridge ports that run on a network of which no host has a record."""
+        self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
+        """Returns the tracked connections that new tables start with (Connections.starting)."""
+        self.lookups: Mapping[EndpointId, Lookups] = {}
+        """The answers that local endpoints have received for the names in domain rules."""
+        self.host_addresses: Callable[[], Set[bytes]] = frozenset
+        """Returns the hosts' own public addresses."""
+        self._me = me
+        self._policies = policies
+        self._networks = networks
+        self._endpoints = endpoints
+        self._attachments = attachments
+        self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
+        self._needs = Needs(self, networks)
+        self._numbers = ClassNumbers()
+        # The nftables set elements of each network that has an isolated endpoint on this host.
+        self._elements: dict[NetworkId, NetworkElements] = {}
+        self._ports_on: Index[NetworkId, EndpointId] = Index()
+        self._callers: Index[NetworkId, EndpointId] = Index()
+        self._stale_ports: set[EndpointId] = set()
+        self._stale_isolations: set[NetworkId] = set()
+        self._stale_networks: set[NetworkId] = set()
+        self._resolvers: tuple[str, ...] = ()
+        self._put_resolvers: tuple[str, ...] = ()
+        policies.listeners.append(self._policy_changed)
+        self.defer(self._track_running)
+
+    @property
+    def tracked(self) -> bool:
+        """Whether this host tracks connections."""
+        return bool(self._needs)
+
+    def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
+        """Return the tracked connections that new tables start with."""
+        return self.restore(read, {port.name for port in [*self.ports.values()]})
+
+    def guards(self, id_: EndpointId) -> bool:
+        """Return whether a new endpoint's network has isolated endpoints here, whose rules must know it."""
+        return self._coming[id_][0].network in self._elements
+
+    def endpoint_changed(self, id_: EndpointId, network: NetworkId | None) -> None:
+        """Note that the record or the attachment of an endpoint on ``network`` has changed."""
+        endpoint = self._endpoint(id_)
+        if network in self._elements:
+            self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
+            self._flush_soon(network)
+        local = endpoint is not None and endpoint.host == self._me
+        if local and (attachment := self._attachment(id_)):
+            self._needs.add_endpoint(endpoint, attachment)
+        if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
+            self._stale_ports.add(id_)
+            self.defer(self._flush)
+
+    def network_changed(self, network: NetworkId) -> None:
+        """Note that a network's record or subnets have changed."""
+        self._needs.network_changed(network)
+        if self._needs and network not in self._networks:
+            self.defer(self.shrink)
+        if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
+            self._flush_soon(network)
+
+    def hosts_changed(self) -> None:
+        """Note that the hosts' own addresses may have changed."""
+        if self._elements:
+            self.defer(self._put_hosts)
+
+    def lookups_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
+        """Note that a local endpoint's names for these addresses have changed."""
+        if (port := self.ports.get(id_)) is not None:
+            self._put_resolved(port, ips, self.lookups.get(id_))
+            self._flush_soon(port.network)
+
+    def set_resolvers(self, resolvers: Iterable[str]) -> None:
+        """Set the DNS servers of this host, which every endpoint may query."""
+        self._resolvers = tuple(resolvers)
+        if self._elements:
+            self.defer(self._flush)
+
+    def port_deleted(self, name: str) -> None:
+        """Remove a detached endpoint's bridge port from the nftables sets, now that the device is deleted."""
+        if name in self.leaving:
+            self.leaving.remove(name)
+            self.put(name, {})
+
+    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+        """After start-up, keep enforcing the previous policy on networks whose policy records were lost.
+
+        ``inherited`` holds the nftables set elements that the previous daemon left in the kernel. Removing an
+        isolation leaves a tombstone. So if a bridge port is isolated in the kernel, but its network has
+        neither an isolation nor a tombstone, the records were lost.
+        """
+        if self.unadopted():
+            self._needs.add_unknown()
+        watched = {port_of(element) for element in inherited if element.set in _ISOLATING}
+        found = {
+            port: on for port, on in self._running().items() if port in watched and on not in self.recorded
+        }
+        for port, network in found.items():
+            self.lost.setdefault(network, set()).add(port)
+        for network in {*found.values()}:
+            held = self.wanted() | {**inherited}  # elements that an earlier call kept are no longer inherited
+            self.put(("lost", network), {each: held[each] for each in held if self._belongs(each, network)})
+
+    def release_lost(self) -> None:
+        """Remove the nftables set elements that were kept because a network's policy records were lost.
+
+        This happens once the network has an isolation record again, or all affected endpoints are detached.
+        In the second case the network stays in ``lost`` while it exists, because it still has no policy.
+        """
+        running = self._running() if self.lost else {}
+        for network, ports in [*self.lost.items()]:
+            replaced = network in self.recorded and ports.isdisjoint(self.unadopted())
+            if replaced or ports.isdisjoint(running):
+                ports.clear()
+                self.put(("lost", network), {})
+                if network in self.recorded or network not in self._networks:
+                    del self.lost[network]
+
+    def shrink(self) -> None:
+        """Give up the parts of the tables that only removed networks and isolations needed."""
+        self._needs.release(self._is_in_use, lambda network: bool(self._policies.of(network).isolations))
+
+    def _is_in_use(self, network: NetworkId) -> bool:
+        if network == UNKNOWN_NETWORK:
+            return bool(self.unadopted()) or any(id_ not in self._endpoints for id_ in self._attachments)
+        return network in self._networks or bool(self._on(network, self._endpoints.at(network, self._me)))
+
+    def _track_running(self) -> None:
+        for id_, attachment in self._attachments.items():
+            self._needs.add_endpoint(self._endpoints.get(id_), attachment)
+
+    def _running(self) -> dict[str, NetworkId]:
+        """Map the bridge port of each local container to its network."""
+        known = ((at.host_if, self._endpoints.get(id_)) for id_, at in self._attachments.items())
+        return {**self.unadopted(), **{port: endpoint.network for port, endpoint in known if endpoint}}
+
+    def _belongs(self, element: Element, network: NetworkId) -> bool:
+        """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
+        if port := port_of(element):
+            return port in self.lost[network]
+        if element.set in ("macs", "tracking") or element.set.startswith(
+            ("resolvers", "checkers", "callers")
+        ):
+            return True
+        ip = ipaddress.ip_address(key_fields(element, SETS)[0])
+
+        def is_on(each: Network) -> bool:
+            return any(ip in ipaddress.ip_network(subnet.cidr) for subnet in each.subnets)
+
+        if network in self._networks:
+            return is_on(self._networks[network])
+        return not any(map(is_on, self._networks.values()))
+
+    def _policy_changed(self, update: Update) -> None:
+        if update.isolations:
+            self._stale_isolations.add(update.network)
+            self.defer(self._flush)
+        if (elements := self._elements.get(update.network)) is not None:
+            elements.put_permits((*update.permits.added, *update.permits.removed))
+            if update.service:
+                self._put_service(update.network, update.service)
+            self._flush_soon(update.network)
+
+    @contextlib.contextmanager
+    def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
+        check_attach(self._policies.of(endpoint.network), endpoint, attachment)
+        self._coming[id_] = endpoint, attachment
+        self.endpoint_changed(id_, endpoint.network)
+        try:
+            yield
+        finally:
+            del self._coming[id_]
+            if id_ not in self._endpoints:
+                self.endpoint_changed(id_, endpoint.network)
+
+    def _flush_soon(self, network: NetworkId) -> None:
+        self._stale_networks.add(network)
+        self.defer(self._flush)
+
+    def _endpoint(self, id_: EndpointId) -> Endpoint | None:
+        return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
+
+    def _attachment(self, id_: EndpointId) -> Attachment | None:
+        return self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
+
+    def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
+        """Return the endpoint ids in ``recorded``, plus those that are being attached to ``network``."""
+        return {*recorded, *(id_ for id_, (each, _) in self._coming.items() if each.network == network)}
+
+    def _flush(self) -> None:
+        while self._stale_isolations:
+            network = self._stale_isolations.pop()
+            self._stale_ports |= self._on(network, self._endpoints.at(network, self._me))
+        while self._stale_ports:
+            self._put_port(self._stale_ports.pop())
+        while self._stale_networks:
+            network = self._stale_networks.pop()
+            if self._ports_on[network]:
+                self._elements[network].flush()
+            else:
+                self._elements.pop(network).clear()
+                for id_ in [*self._callers[network]]:
+                    self._put_caller(network, id_, ())
+            self._put_groups(network)
+        resolvers = (*names.NAME_SERVERS, *self._resolvers) if self._elements else ()
+        if resolvers != self._put_resolvers:
+            self._put_resolvers = resolvers
+            self.put("resolvers", self._resolver_elements(resolvers))
+
+    def _put_hosts(self) -> None:
+        addresses = self.host_addresses()
+        for network, elements in self._elements.items():
+            elements.put_hosts(addresses)
+            self._flush_soon(network)
+
+    def _put_resolved(self, port: Port, ips: Iterable[bytes], lookups: Lookups | None) -> None:
+        restricted = any(side.way == OUT for side in port.sides)
+        for ip in ips if restricted else ():
+            self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
+
+    def _put_groups(self, id_: NetworkId) -> None:
+        """Update the nftables set elements for a network's rules to multicast and broadcast addresses."""
+        wanted: Iterable[Element] = ()
+        if id_ in self._elements and id_ in self._networks:
+            endpoints = filter(None, map(self._endpoint, self._all_on(id_)))
+            ports = (self.ports[each].name for each in self._ports_on[id_])
+            wanted = groups.elements(self, self._policies.of(id_), id_, self._networks[id_], endpoints, ports)
+        self.put(("groups", id_), dict.fromkeys(wanted, b""))
+
+    def _all_on(self, network: NetworkId) -> Iterator[EndpointId]:
+        yield from self._on(network, self._endpoints.on(network))
+
+    def _resolver_elements(self, resolvers: Iterable[str]) -> Elements:
+        found: Elements = {}
+        for text in resolvers:
+            ip = ipaddress.ip_address(text)
+            for name in ("resolvers", "checkers") if text in names.NAME_SERVERS else ("resolvers",):
+                found[self.key(f"{name}{ip.version}", ip.packed)] = b""
+        return found
+
+    def _put_port(self, id_: EndpointId) -> None:
+        """Isolate a local endpoint's bridge port, or end its isolation, as the current records require."""
+        endpoint, attachment = self._endpoint(id_), self._attachment(id_)
+        before, port = self.ports.pop(id_, None), None
+        if endpoint is None or attachment is None or endpoint.host != self._me:
+            self.leaving.update([before.name] if before else [])
+        elif attachment.host_if.startswith(names.VETH):
+            port = self._isolate(endpoint, attachment.host_if)
+        if before is not None:
+            self._ports_on.remove([before.network], id_)
+            staying = port.sides if port and port.network == before.network else frozenset()
+            self._elements[before.network].put_sides(before.sides, staying & before.sides)
+            self._put_resolved(before, self.lookups.get(id_, ()), None)
+            self._stale_networks.add(before.network)
+        if port is not None:
+            self.ports[id_] = port
+            self._needs.add(port.network, VERDICTS)
+            self._ports_on.add([port.network], id_)
+            stayed = before.sides if before and before.network == port.network else frozenset()
+            self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)
+            self._put_resolved(port, self.lookups.get(id_, ()), self.lookups.get(id_))
+            self._stale_networks.add(port.network)
+
+    def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
+        """Update the nftables sets that say in which directions the endpoint's bridge port is isolated.
+
+        ``name`` is the bridge port's name. Returns a description of the port, or None if it is not isolated.
+        """
+        policy = self._policies.of(endpoint.network)
+        modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
+        isolated = [way for way, mode in modes.items() if mode is not Mode.OPEN]
+        enforced = [way for way, mode in modes.items() if mode is Mode.ENFORCE]
+        wanted = [self.key("watched", name)] if isolated else []
+        wanted += (self.key(f"isolated_{way}", name) for way in isolated)
+        wanted += (self.key(f"enforced_{way}", name) for way in enforced)
+        is_pod = (network := self._networks.get(endpoint.network)) and is_kubernetes(network)
+        if OUT in isolated and is_pod:
+            wanted.append(self.key("proxied", name))
+        if IN in isolated and not is_pod:
+            wanted.append(hostreplies.element(self, name))
+        if IN in enforced:
+            wanted.append(self.key("barred_in", name))
+        if OUT in enforced:
+            wanted.append(self.key("barred_out", name, names.bridge(endpoint.network), endpoint.mac))
+        if enforced:
+            wanted.append(self.key("macs", endpoint.mac))
+            wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)
+        rejecting = (way for way in enforced if policy.rejects(endpoint_peer(endpoint), DIRECTIONS[way]))
+        wanted += (self.key(f"rejecting_{way}", name) for way in rejecting)
+        if isolated:
+            wanted += (self.key(f"callees{version_of(ip)}", ip) for ip in endpoint.ips)
+            wanted += (self.key(f"selves{version_of(ip)}", name, ip) for ip in endpoint.ips)
+        gateway = {self.key("gateways", name): names.gateway_mac(endpoint.network)} if enforced else {}
+        self.leaving.discard(name)
+        self.put(name, dict.fromkeys(wanted, b"") | gateway)
+        sides = (Side(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips)
+        return Port(name, endpoint.network, frozenset(sides)) if isolated else None
+
+    def _elements_of(self, network: NetworkId) -> NetworkElements:
+        """Return the object that computes a network's nftables set elements, creating it on first use."""
+        if network not in self._elements:
+            policy = self._policies.of(network)
+            self._elements[network] = NetworkElements(self, self._numbers, network, policy)
+            self._elements[network].put_network(self._networks.get(network))
+            self._elements[network].put_hosts(self.host_addresses())
+            for id_ in self._all_on(network):
+                self._put_peer(network, id_, self._endpoint(id_))
+            for name in policy.services:
+                self._put_service(network, name)
+        return self._elements[network]
+
+    def _put_peer(self, network: NetworkId, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        peers = [endpoint_peer(endpoint, ip) for ip in endpoint.ips] if endpoint else []
+        self._elements[network].put_peer(id_, peers)
+        callers = endpoint.ips if endpoint and endpoint.host == self._me else ()
+        self._put_caller(network, id_, callers)
+
+    def _put_caller(self, network: NetworkId, id_: EndpointId, ips: Sequence[bytes]) -> None:
+        """Let the rules recognise a local endpoint's calls to published ports, which are masqueraded."""
+        if ips:
+            self._callers.add([network], id_)
+        elif id_ in self._callers[network]:
+            self._callers.remove([network], id_)
+        self.put(("caller", network, id_), masqueraded.elements(self, ips))
+
+    def _put_service(self, network: NetworkId, name: str) -> None:
+        if (service := self._policies.of(network).services.get(name)) is None:
+            self._elements[network].put_peer(name, ())
+        else:
+            targets = tuple(sorted(service.targets.items()))
+            self._elements[network].put_peer(name, map(service.peer, service.ips), targets)
+
+
+def port_of(element: Element) -> str:
+    """Return the bridge port's name in the key of an nftables set element, or "" if the key has none."""
+    if SETS[element.set].key[0] != "ifname":
+        return ""
+    return key_fields(element, SETS)[0].rstrip(b"\0").decode(errors="replace")

@@ -1,0 +1,1 @@
+"""Load balancing in the kernel."""

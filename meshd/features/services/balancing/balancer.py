@@ -1,0 +1,229 @@
+"""Keeps the nftables set elements for load balancing in step with services and their backends. No I/O.
+
+``refresh`` recomputes one service. The ruleset compares its new and old elements, and writes the difference.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Set
+from contextlib import contextmanager
+
+from meshd.core.plan import portranges
+from meshd.core.plan.elements import Elements
+from meshd.core.plan.routing import RouteSet
+from meshd.core.plan.served import Claim, Served
+from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.readiness import Flows
+from meshd.features.services.balancing import elements, flows, internalroutes, pools, resets, rules
+from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.returnpath import ReturnPaths
+from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+
+
+class Balancer:
+    """The desired state of this host's load balancing."""
+
+    def __init__(
+        self,
+        me: HostId,
+        table: ServiceTable,
+        served: Served,
+        networks: Mapping[NetworkId, Network],
+        endpoints: EndpointIndex,
+    ) -> None:
+        self._me = me
+        self._table = table
+        self._served = served
+        self._networks = networks
+        self._endpoints = endpoints
+        self.rules = rules.services(me, self._attaching)
+        self.published = rules.published()
+        self.return_paths = ReturnPaths(self.published, networks)
+        self.rulesets = (self.rules, self.published)
+        self._internal_routes = RouteSet(internalroutes.owns)
+        self.route_sets = (self._internal_routes, self.return_paths.routes)
+        self.publishing = Publishing(me, self.rules, served)
+        self.stale_flows = flows.StaleFlows()
+        self.ending = resets.PendingResets()
+        self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
+        self.gone: set[bytes] = set()
+        """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
+        self.drained: set[tuple[ServiceId, bytes]] = set()
+        """The addresses of the draining backends whose flows have just begun to move, with their services."""
+        # Each service's present and former backends. If a service's selector no longer matches an endpoint,
+        # the endpoint stays here until it is detached, so that its open connections keep working.
+        self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
+        self._routed_for: dict[EndpointId, set[ServiceId]] = {}
+        self._udp: dict[tuple[ServiceId, bool], flows.Targets] = {}  # the flag is true for published ports
+        # The local backends of services that have a published port. Their replies must return through the
+        # host that the client connected to.
+        self._returning: set[tuple[ServiceId, EndpointId]] = set()
+        self._hosts: Collection[HostId] = ()
+        self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
+
+    def refresh(self, id_: ServiceId) -> None:
+        """Recompute a service's nftables set elements, after a change to the service or its backends."""
+        before, service = self._served.services.get(id_), self._table.get(id_)
+        if before is not service:
+            self._replace(id_, before, service)
+            for rival in self.publishing.replace(id_, before, service):
+                self._forward(rival, self._backends(rival))
+        backends = self._backends(id_)
+        if service is None:
+            self.rules.put(id_, {})
+            self._internal_routes.put(id_, ())
+            self._note_udp((id_, False), {})
+            self._verdicts.pop(id_, None)
+        else:
+            self._balance(id_, service, backends)
+        self._forward(id_, backends)
+
+    def review_flows(self, id_: ServiceId) -> None:
+        """Have the next cleanup examine all flows of a service, although its backends have not changed."""
+        if verdicts := self._verdicts.get(id_):
+            self.ending.note(self._served.services[id_], dict.fromkeys(verdicts, Flows.KEEP), verdicts)
+        for published in (False, True):
+            self.stale_flows.note({}, self._udp.get((id_, published), {}))
+
+    def take_gone(self) -> frozenset[bytes]:
+        """Empty ``gone``, and return those of its addresses that no other backend has.
+
+        A running container's rebuilt record can arrive before the tombstone of its former one.
+        """
+        gone, self.gone = self.gone, set()
+        return frozenset(gone.difference(*self._verdicts.values()) if gone else ())
+
+    def ports_checked(self, taken: Mapping[Claim, Set[int]]) -> None:
+        """Forward the published ports that have been found free. ``taken`` has those that are not."""
+        for id_ in self.publishing.checked(taken):
+            self._forward(id_, self._backends(id_))
+
+    def _backends(self, id_: ServiceId) -> list[Backend]:
+        return self._table.backends(id_) if id_ in self._table else []
+
+    def _forward(self, id_: ServiceId, backends: list[Backend]) -> None:
+        self.publishing.balance(id_, backends)
+        service, ports = self._served.services.get(id_), self.publishing.forwarded(id_)
+        self._note_udp((id_, True), flows.targets(service, ports, backends, host=True) if service else {})
+
+    def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
+        """Handle an added, changed or removed endpoint.
+
+        The caller must also call ``refresh`` for each service that has, or had, the endpoint as a backend.
+        """
+        after = self._endpoints.get(id_)
+        if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
+            self._put_local(id_, after)
+        if (
+            id_ in self._routed_for
+            and before is not None
+            and _backend_fields(before) != _backend_fields(after)
+        ):
+            for service in list(self._routed_for[id_]):
+                self._unroute(service, id_)
+            if before.host != self._me:  # the reconciler already clears conntrack for local endpoints
+                self.gone.update(before.ips)
+        if after is not None and self.gone:
+            self.gone.difference_update(after.ips)
+
+    def set_hosts(self, hosts: Collection[HostId]) -> None:
+        """Set the cluster's hosts, any of which may forward a client to a published service."""
+        self._hosts = hosts
+        others = {*hosts} - {self._me} if self._returning else frozenset()
+        if others != self._entry_hosts:
+            self._entry_hosts = others
+            in_rules, in_published = elements.of_entry_hosts(self.rules, self.published, others)
+            self.rules.put("hosts", in_rules)
+            self.published.put("hosts", in_published)
+
+    def _replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> None:
+        known = service or before
+        if known is None:
+            return
+        was_served = known.network in self._served.networks
+        self._served.put(id_, service)
+        if was_served != (known.network in self._served.networks):
+            for local in self._endpoints.at(known.network, self._me):
+                self._put_local(local, self._endpoints[local])
+        self.rules.put(("ports", id_), pools.of_ports(self.rules, service) if service else {})
+        for endpoint_id, endpoint in list(self._routed.get(id_, {}).items()):
+            if service is None:
+                self._unroute(id_, endpoint_id)
+            else:
+                self._route(id_, service, endpoint_id, endpoint)
+
+    def _balance(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
+        network = self._networks[service.network]
+        self._internal_routes.put(id_, internalroutes.rules(service.network) if network.internal else ())
+        found = elements.of_service(self.rules, service, network, backends)
+        self.rules.put(id_, found | pools.of_service(self.rules, service, backends))
+        for backend in backends:
+            if backend.id not in self._routed.get(id_, ()):
+                self._route(id_, service, backend.id, backend.endpoint)
+        ports = portranges.parse_known(service.ports)
+        self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
+        before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
+        self.ending.note(service, before, self._verdicts[id_])
+        for each in backends:
+            if each.state == "draining" and each.flows is Flows.MOVE:
+                self.drained.update((id_, ip) for ip in each.endpoint.ips if before.get(ip) is Flows.KEEP)
+
+    def _route(self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint) -> None:
+        self._routed.setdefault(id_, {})[endpoint_id] = endpoint
+        self._routed_for.setdefault(endpoint_id, set()).add(id_)
+        self.rules.put((id_, endpoint_id), elements.of_backend(self.rules, service, endpoint, self._me))
+        returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
+        hops = elements.next_hops(self.published, service, endpoint) if returns else {}
+        self._put_next_hops((id_, endpoint_id), hops)
+        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=bool(hops))
+
+    def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
+        endpoint = self._routed[id_].pop(endpoint_id)
+        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=False)
+        if not self._routed[id_]:
+            del self._routed[id_]
+        self._routed_for[endpoint_id].discard(id_)
+        if not self._routed_for[endpoint_id]:
+            del self._routed_for[endpoint_id]
+        self.rules.put((id_, endpoint_id), {})
+        self._put_next_hops((id_, endpoint_id), {})
+
+    def _put_next_hops(self, owner: tuple[ServiceId, EndpointId], hops: Elements) -> None:
+        self.published.put(owner, hops)
+        before = bool(self._returning)
+        if hops:
+            self._returning.add(owner)
+        else:
+            self._returning.discard(owner)
+        if before != bool(self._returning):
+            self.set_hosts(self._hosts)
+
+    def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
+            self.rules.put(("local", id_), elements.of_local(self.rules, endpoint.network, endpoint))
+        else:
+            self.rules.put(("local", id_), {})
+
+    @contextmanager
+    def _attaching(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
+        """Add a new endpoint to the nftables sets before its veth exists.
+
+        That way even the container's first packet can reach a service.
+        """
+        self._put_local(id_, endpoint)
+        try:
+            yield
+        finally:
+            self._put_local(id_, self._endpoints.get(id_))
+
+    def _note_udp(self, owner: tuple[ServiceId, bool], targets: flows.Targets) -> None:
+        self.stale_flows.note(self._udp.pop(owner, {}), targets)
+        if targets:
+            self._udp[owner] = targets
+
+    def _is_overlay(self, network: NetworkId) -> bool:
+        return network in self._networks and self._networks[network].driver == "overlay"
+
+
+def _backend_fields(endpoint: Endpoint | None) -> tuple[object, ...]:
+    """Return the fields of a backend that its nftables set elements depend on."""
+    return () if endpoint is None else (endpoint.network, endpoint.host, endpoint.mac, endpoint.ips)

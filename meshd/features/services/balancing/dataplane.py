@@ -1,0 +1,273 @@
+"""Programs services into the kernel: set elements, published ports and conntrack cleanup."""
+
+import itertools
+import math
+from collections.abc import Set
+
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.core.plan.changes.kinds import NFT
+from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges
+from meshd.core.plan.kerneloptions import MissingOptionError
+from meshd.core.plan.served import Claim, Served
+from meshd.errors import KernelError
+from meshd.features.services.balancing import flows, resets
+from meshd.features.services.balancing.balancer import Balancer
+from meshd.features.services.balancing.elements import family
+from meshd.features.services.model import lanspec
+from meshd.features.services.model.table import ServiceId, ServiceTable
+from meshd.features.services.ports import hostports
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.reports import ExtrasRepaired
+
+log = structlog.get_logger("meshd.services")
+
+PORT_TAKEN = AlarmKind("service-port-taken", check="services", conflict=True)
+HANDED_OVER_S = 5.0  # how long two services of one LAN address may publish the same port without an alarm
+ANSWERED_WITHIN_S = 1.0  # how long a drained backend may take to answer a new flow, before the flow moves
+REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
+
+
+class DataPlane:
+    """Programs this host's services. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
+        self._served = served
+        self._cluster = cluster
+        self._table = table
+        self.balancer = Balancer(cluster.me, table, served, cluster.networks, cluster.endpoints)
+        self._refused = resets.ResetConnections(self.balancer.rules)
+        self._running = False
+        self._dirty: dict[ServiceId, None] = {}
+        self._changed = trio.Event()
+        self._chores = trio.Event()
+        self._tidying = trio.Lock()
+        self._ports_due = False
+        self._bypass_possible = False  # whether flows may have begun while the tables were missing
+        # The backends that were just drained, and until which trio time their unanswered flows stay.
+        self._answering: dict[tuple[ServiceId, bytes], float] = {}
+        self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
+        self._shared_since: dict[Claim, float] = {}  # the claims that are passing to another service
+        table.listeners.append(self._mark_dirty)
+
+    def _mark_dirty(self, id_: ServiceId) -> None:
+        if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
+            self._dirty[id_] = None
+            self._changed.set()
+        else:  # at start-up, don't defer: the reconciler would delete the service's nftables set elements
+            self._refresh(id_)
+
+    def follow_hosts(self) -> None:
+        """Give the load balancer the current list of hosts, any of which may forward clients here."""
+        self.balancer.set_hosts(self._cluster.hosts)
+
+    def _refresh(self, id_: ServiceId) -> None:
+        served, balancer = self._served, self.balancer
+        before, service = served.services.get(id_), self._table.get(id_)
+        known = service or before
+        if known is None or before is service:
+            balancer.refresh(id_)
+            return
+        self._ports_due |= any(each is not None and each.published for each in (before, service))
+        state = served.networks.get(known.network)
+        balancer.refresh(id_)
+        if state != served.networks.get(known.network):
+            self._cluster.reprogram(known.network)
+        else:
+            self._cluster.reprogram(known.network, id_)
+
+    async def follow(self) -> None:
+        """Recompute the services that have changed, until cancelled."""
+        self._running = self.balancer.publishing.checks_first = True
+        self._review_all_flows()
+        while True:
+            self._changed = trio.Event()
+            await self._refresh_all()
+            self._chores.set()
+            await self._changed.wait()
+
+    def repaired(self, event: ExtrasRepaired) -> None:
+        """Find the flows that went astray while another program had flushed or replaced the tables."""
+        if any(kind == NFT for kind, _ in event.objects):
+            self._review_all_flows()
+
+    def _review_all_flows(self) -> None:
+        for id_ in self._served.services:
+            self.balancer.review_flows(id_)
+        self._bypass_possible = bool(self._served.services)
+        self._chores.set()
+
+    async def _refresh_all(self) -> None:
+        while self._dirty:
+            for id_ in list(itertools.islice(self._dirty, REFRESHED_AT_ONCE)):
+                del self._dirty[id_]
+                self._refresh(id_)
+            await trio.lowlevel.checkpoint()
+
+    async def run_cleanup(self) -> None:
+        """After each change, check that newly published ports are free and delete stale conntrack entries."""
+        while True:
+            with trio.move_on_at(min(self._answering.values(), default=math.inf)):
+                await self._chores.wait()
+            self._chores = trio.Event()
+            for id_, ip in [key for key, until in self._answering.items() if until <= trio.current_time()]:
+                del self._answering[id_, ip]
+                self.balancer.review_flows(id_)
+            try:
+                await self._clean_up()
+            except KernelError as error:
+                log.warning("services not fully programmed", error=error.what, seldom=True)
+
+    async def settled(self) -> list[str]:
+        """Wait until this host's kernel reflects all changes so far. Return warnings about failures."""
+        await self._refresh_all()
+        try:
+            await self._clean_up()
+        except KernelError as error:
+            errors = [error]
+        else:
+            await self._cluster.reconciler.settled()
+            errors = [each.error for each in self.balancer.rulesets if each.error is not None]
+        retried = "this host's kernel refused a change, which is retried: "
+        return [each.what if isinstance(each, MissingOptionError) else retried + each.what for each in errors]
+
+    async def withdraw(self) -> None:
+        """Remove all services from this host's kernel, including the devices created for published ports."""
+        self._table.close()
+        for warning in await self.settled():
+            log.warning(warning)
+
+    async def recheck(self) -> None:
+        """Look for new conflicts over published ports. Raises KernelError."""
+        self.follow_hosts()
+        self._ports_due |= bool(self.balancer.publishing.closed)
+        await self._clean_up()
+
+    async def _clean_up(self) -> None:
+        async with self._tidying:
+            if self._ports_due:
+                self._ports_due = False
+                await self._check_ports()
+            await self._delete_bypassing_flows()
+            await self._delete_stale_flows()
+            self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
+
+    async def _check_ports(self) -> None:
+        """Start forwarding the published ports that are free on this host, and report the others."""
+        served, claims = self._served, [*self.balancer.publishing.closed]
+        users = await hostports.PortUsers.read(self._cluster)
+        holders = {
+            claim: users.holders(claim.ports, map(family, served.services[claim.service].ips))
+            for claim in claims
+            if claim in self.balancer.publishing.closed
+        }
+        served.absent = {claim for claim in holders if not users.has_own_address(claim.ports)}
+        self.balancer.ports_checked({claim: {*ports} for claim, ports in holders.items()})
+        self._report(holders)
+
+    def _report(self, holders: dict[Claim, dict[int, str]]) -> None:
+        """Update the alarms for published ports that another program, endpoint or service also uses."""
+        cluster, publishing, services = self._cluster, self.balancer.publishing, self._served.services
+        here, alarms = cluster.host_name(cluster.me), {}
+        now, shared_since, self._shared_since = cluster.clock.now(), self._shared_since, {}
+        for claim, taken in holders.items():
+            ports, name, winners = claim.ports, services[claim.service].name, publishing.winners(claim)
+            if not (winners or taken):
+                continue
+            if winners and {*services[claim.service].lan_addresses} & {
+                *services[winners[0].service].lan_addresses
+            }:
+                self._shared_since[claim] = shared_since.get(claim, now)  # see policy/apply/handover.py
+                if now < self._shared_since[claim] + HANDED_OVER_S:
+                    continue
+            closed = publishing.closed[claim]
+            port = ports.shared(winners[0].ports)[0] if winners else min(closed or taken)
+            where = f"port {ports._replace(port=port, size=1).called()} on {here}"
+            if winners:
+                winner = services[winners[0].service].name
+                summary = f"service {name} cannot publish {where}: service {winner} has it"
+            elif closed:
+                summary = f"service {name} cannot publish {where}: it is taken by {taken[port]}"
+            else:
+                summary = f"{taken[port]} gets no traffic to {where}: service {name} publishes it"
+            remedy = shell.meshctl("service", "inspect", claim.service.hex())
+            hint = "free the port, or publish the service on another one; see"
+            if winners or ports.called() not in alarms:
+                alarms[ports.called()] = PORT_TAKEN(summary, hint, remedy=remedy, subject=ports.called())
+        for subject in self._alarm_subjects - alarms.keys():
+            cluster.alarms.clear(PORT_TAKEN, subject)
+        for alarm in alarms.values():
+            cluster.alarms.report(alarm)
+        self._alarm_subjects = {*alarms}
+
+    async def _delete_bypassing_flows(self) -> None:
+        """Delete the conntrack entries that lead to a service's own address instead of a backend."""
+        if not self._bypass_possible:
+            return
+        self._bypass_possible = False
+        cluster, untranslated = self._cluster, FlowChanges(released_ips=self._service_ips())
+        try:
+            await cluster.reconciler.settled()
+            await cluster.reconciler.in_kernel_thread(cluster.kernel.forget_connections, untranslated)
+        except KernelError:
+            self._bypass_possible = True
+            raise
+
+    def _service_ips(self) -> frozenset[bytes]:
+        return frozenset(ip for each in self._served.services.values() for ip in each.ips)
+
+    async def _delete_stale_flows(self) -> None:
+        """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
+        await self._refresh_all()  # or ``take_gone`` would take a detached backend for a present one
+        balancer = self.balancer
+        if balancer.drained:
+            self._answering |= dict.fromkeys(balancer.drained, trio.current_time() + ANSWERED_WITHIN_S)
+            balancer.drained.clear()
+            self._chores.set()
+        if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
+            return
+        ending, balancer.ending = balancer.ending, resets.PendingResets()
+        stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
+        gone = balancer.take_gone()
+        try:
+            await self._forget(ending, stale, gone)
+        except KernelError:
+            balancer.ending.restore(ending)
+            balancer.stale_flows.restore(stale)
+            # An endpoint may have taken one of the addresses in the meantime.
+            balancer.gone |= gone.difference(*(each.ips for each in self._cluster.endpoints.values()))
+            raise
+
+    async def _forget(
+        self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
+    ) -> None:
+        kernel, reconciler = self._cluster.kernel, self._cluster.reconciler
+        answering = {ip for _, ip in self._answering} - gone
+        services = self._served.services.values() if stale else ()
+        lan_ips = {ip for each in services for ip in lanspec.packed(each.lan_addresses)}
+
+        def awaits_answer(flow: ConntrackEntry) -> bool:
+            return flow.reply_src in answering and not flow.replied
+
+        def is_stale(flow: ConntrackEntry, local: Set[bytes]) -> bool:
+            if flow.is_redirected and flow.dst in lan_ips:  # this host may get the address back
+                local = lan_ips
+            return stale.is_stale(flow, local) and not awaits_answer(flow)
+
+        await reconciler.settled()
+        ending.detached = gone
+        if ips := ending.ips():
+            found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
+            found = [each for each in found if not awaits_answer(each.tracked)]
+            service_ips = self._service_ips()
+            if ended := [each for each in found if ending.ends(each, service_ips)]:
+                self._refused.add(ended, self._cluster.clock.now())
+                await reconciler.settled()
+                await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
+        if gone:
+            await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(released_ips=gone))
+        if stale:
+            await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), is_stale)

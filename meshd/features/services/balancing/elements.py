@@ -1,0 +1,162 @@
+"""Computes the nftables set elements for services, backends and hosts. rules.py declares the sets. No I/O."""
+
+from collections.abc import Iterable, Sequence
+
+from meshd.core.plan import names, portranges
+from meshd.core.plan.claims import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
+from meshd.core.plan.elements import Elements, Value
+from meshd.core.plan.portranges import PROTOCOLS, PortRange
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
+from meshd.features.services.model.table import Backend
+from meshd.model import Endpoint, HostId, Network, NetworkId, Service
+
+
+def family(ip: bytes) -> int:
+    """Return a packed address's IP version."""
+    return 4 if len(ip) == 4 else 6
+
+
+def address_in(endpoint: Endpoint, version: int) -> bytes | None:
+    """Return an endpoint's address of one IP version."""
+    return next((ip for ip in endpoint.ips if family(ip) == version), None)
+
+
+def is_pooled(service: Service, ports: PortRange) -> bool:
+    """Return whether a service's own or published ``ports`` use its pool of slots (pools.py)."""
+    return service.affinity or not ports.is_plain
+
+
+def slots(backends: Iterable[Backend], version: int) -> tuple[int, list[bytes]]:
+    """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address."""
+    ips = [ip for each in backends if (ip := each.address(version))]
+    if len(ips) > EXACT_MAX:
+        return WIDE_SLOTS, [ips[slot % len(ips)] for slot in range(WIDE_SLOTS)]
+    return len(ips), ips
+
+
+def entry_slots(
+    service: Service, backends: Sequence[Backend], version: int, me: HostId
+) -> tuple[int, list[bytes]]:
+    """Return ``slots`` for a published port. Local backends are preferred, unless the service spreads."""
+    local = [each for each in backends if each.endpoint.host == me and each.address(version)]
+    return slots(backends if service.spread else local or backends, version)
+
+
+def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
+    """Return the nftables set elements that balance connections to a service over its active backends."""
+    bridge = names.bridge(service.network)
+    plain = [each for each in portranges.parse_known(service.ports) if not is_pooled(service, each)]
+    found = {rules.key("watched", SERVICES_MAC): b""}
+    if network.internal:
+        found[rules.key("internal", bridge)] = b""
+    for ip in service.ips:
+        version = family(ip)
+        found[rules.key(f"targets{version}", SERVICES_MAC, ip)] = b""
+        found[rules.key(f"addresses{version}", ip)] = b""
+        found[rules.key(f"reachable{version}", bridge, ip)] = b""
+        if network.host_access or (network.driver == "bridge" and not network.internal):
+            found[rules.key(f"from_host{version}", ip)] = b""
+        size, ips = slots(backends, version)
+        for port in plain:
+            key = (ip, PROTOCOLS[port.protocol], port.port)
+            found |= _balanced(rules, f"sizes{version}", f"slots{version}", key, size, ips, port.target)
+    return found
+
+
+def of_host_port(
+    rules: Ruleset, service: Service, port: PortRange, backends: Sequence[Backend], me: HostId
+) -> Elements:
+    """Return the nftables set elements that forward a published host port to a service's backends.
+
+    ``port`` maps the host port to the backends' port.
+    """
+    found: Elements = {}
+    key = (PROTOCOLS[port.protocol], port.port)
+    for version in map(family, service.ips):
+        size, ips = entry_slots(service, backends, version, me)
+        found[rules.key(f"ports{version}", *key)] = b""
+        found |= _balanced(rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target)
+    return found
+
+
+def _balanced(
+    rules: Ruleset, sizes: str, name: str, key: tuple[Value, ...], size: int, ips: Sequence[bytes], port: int
+) -> Elements:
+    targets = {ip: rules.value(name, ip, port) for ip in set(ips)}
+    found = {rules.key(name, *key, slot): targets[ip] for slot, ip in enumerate(ips)}
+    if size:
+        found[rules.key(sizes, *key)] = rules.value(sizes, size)
+    return found
+
+
+def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
+    """Return the nftables set elements that make this host route, not bridge, a backend's packets."""
+    found = {rules.key("watched", endpoint.mac): b""}
+    own = {family(ip): ip for ip in service.ips}
+    for ip in endpoint.ips:
+        version = family(ip)
+        found[rules.key(f"targets{version}", endpoint.mac, ip)] = b""
+        if service.published:
+            found[rules.key(f"backends{version}", ip)] = b""
+        if endpoint.host == me:
+            found[rules.key(f"selves{version}", ip, ip)] = b""
+            if service.published and version in own:
+                found[rules.key(f"self_sources{version}", ip, ip)] = own[version]
+        elif service.published:
+            found[rules.key(f"remote{version}", ip)] = b""
+            found[rules.key("gateways", names.vxlan(service.network))] = names.gateway_mac(service.network)
+    return found
+
+
+def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
+    """Return the nftables set elements that return a local backend's replies via the host that was called."""
+    return {
+        published.key(f"next_hops{family(ip)}", own): ip
+        for ip in service.ips
+        if (own := address_in(endpoint, family(ip))) is not None
+    }
+
+
+def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements:
+    """Return the nftables set elements that let a local endpoint exchange packets with services."""
+    found: Elements = {}
+    for ip in endpoint.ips:
+        found[rules.key(f"locals{family(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
+        found[rules.key(f"macs{family(ip)}", ip)] = endpoint.mac
+    if endpoint.ifname == names.host(network):
+        found |= {rules.key(name, endpoint.mac): b"" for name in ("watched", "own")}
+    return found
+
+
+def zones(
+    ids: Iterable[bytes], numbers: Sequence[int] = ENTRY_ZONES, reserved: Sequence[int] = ()
+) -> dict[bytes, int]:
+    """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
+    owners: dict[int, bytes] = {}
+    for id_ in sorted(ids)[: len(numbers) - len(reserved)]:
+        at = int.from_bytes(id_[-4:], "big")
+        while (number := numbers[at % len(numbers)]) in owners or number in reserved:
+            at += 1
+        owners[number] = id_
+    return {id_: number for number, id_ in owners.items()}
+
+
+def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:
+    """Return the nftables set elements that send each reply back to the host that forwarded the request.
+
+    The first result is for the ruleset ``rules``, and the second for the ruleset ``published``.
+    """
+    in_rules: Elements = {}
+    in_published: Elements = {}
+    for host, zone in zones(hosts, reserved=(DNS_ZONE, REFUSAL_ZONE)).items():
+        mac = entry_mac(host)
+        in_rules |= {rules.key(name, mac): b"" for name in ("watched", "entries")}
+        in_rules[rules.key("marked", zone)] = mac
+        for version in (4, 6):
+            in_published[published.key(f"zones{version}", mac)] = published.value(f"zones{version}", zone)
+            in_published[published.key(f"entries{version}", mac)] = b""
+            for name in (f"labels{version}", f"entry_marks{version}"):
+                in_published[published.key(name, zone)] = published.value(name, zone)
+    return in_rules, in_published

@@ -1,0 +1,215 @@
+"""Keeps the hosts agreed on the backends of a published service's callers, if the service has affinity.
+
+Each kernel pins the callers that it has seen (poolrules.py). A host without a pin gives a caller the backend
+of its slot, which is the same on all hosts. But an added backend takes over slots, and the pins in those
+slots are then *displaced*. So a host sends its displaced pins to the others, with their remaining lifetime.
+
+Pins to a backend that stops being active are deleted. Otherwise they would count again when it returns, and
+pull back callers that have moved on another host.
+"""
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Annotated, Literal
+
+import msgspec
+import structlog
+import trio
+
+from meshd.core.plan.elements import Element, key_fields
+from meshd.core.plan.rulesets import Expiring, Ruleset
+from meshd.errors import KernelError
+from meshd.features.hosts import queries
+from meshd.features.services.balancing import poolrules, pools
+from meshd.features.services.balancing.elements import family
+from meshd.features.services.balancing.pools import Choices
+from meshd.features.services.model.table import ServiceId, ServiceTable
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+
+log = structlog.get_logger("meshd.services")
+
+BATCH_S = 0.3  # lets a burst of changes, or of other hosts' pins, share one reading of the kernel's map
+RESENT_S = 1800.0  # how often displaced pins are sent again, to renew them and to inform restarted hosts
+RENEWED_BY_S = 60  # a pin is rewritten only if that extends its life by more than this
+PINS_AT_ONCE = 1000  # per query and per nftables transaction
+TRIES = 5  # a write fails if a packet has changed one of its pins since they were read
+
+U32 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
+class Pin(msgspec.Struct, frozen=True, array_like=True):
+    """A caller's backend."""
+
+    version: Literal[4, 6]
+    caller: U32  # the hash of the caller's address
+    service: U32  # the hash of the service's address
+    backend: U32  # the backend's number
+    left_s: Annotated[int, msgspec.Meta(ge=1, le=poolrules.PINNED_S)]
+
+
+QUERY = Query("service-pins", list[Pin], type(None))
+
+Pins = dict[tuple[int, int, int], Pin]
+"""Pins by their IP version, caller and service."""
+
+Known = Mapping[tuple[int, int], Choices]
+"""The choices of the service that each active backend belongs to, by IP version and the backend's number."""
+
+
+def is_displaced(pin: Pin, known: Known) -> bool:
+    """Return whether a pin leads to an active backend, but not to the one that a new caller would get."""
+    choices = known.get((pin.version, pin.backend))
+    return choices is not None and choices.slots[poolrules.slot_of(pin.caller)] != pin.backend
+
+
+def adopts(own: Pin | None, theirs: Pin, known: Known) -> bool:
+    """Return whether another host's displaced pin replaces this host's own pin."""
+    if (theirs.version, theirs.backend) not in known:
+        return False
+    if own is None:
+        return True
+    if own.backend == theirs.backend:
+        return theirs.left_s > own.left_s + RENEWED_BY_S
+    return not is_displaced(own, known) or (theirs.left_s, theirs.backend) > (own.left_s, own.backend)
+
+
+class PinExchange:
+    """Sends this host's displaced pins to the other hosts, and adopts theirs."""
+
+    def __init__(self, cluster: Cluster, table: ServiceTable, rules: Ruleset) -> None:
+        self._cluster, self._table, self._rules = cluster, table, rules
+        self._choices: dict[ServiceId, dict[int, Choices]] = {}  # by service, then by IP version
+        self._changed: set[ServiceId] = set()
+        self._received: Pins = {}
+        self._lost: set[tuple[int, int]] = set()  # IP version and number of backends whose pins are void
+        self._wake = trio.Event()
+        table.listeners.append(self._note)
+
+    def _note(self, id_: ServiceId) -> None:
+        backends = self._table.backends(id_) if id_ in self._choices and id_ in self._table else []
+        for version, choices in self._choices.get(id_, {}).items():
+            active = {
+                pools.number_of(self._table[id_], each.id) for each in backends if each.address(version)
+            }
+            self._lost |= {(version, number) for number in choices.members.keys() - active}
+        if id_ in self._choices or self._is_shared(id_):
+            self._changed.add(id_)
+            self._wake.set()
+
+    def _is_shared(self, id_: ServiceId) -> bool:
+        service = self._table.get(id_)
+        return service is not None and service.affinity and bool(service.published and service.grant)
+
+    async def receive(self, pins: list[Pin]) -> None:
+        """Take another host's displaced pins."""
+        if len(self._received) < 2 * poolrules.PINS_MAX:
+            for pin in pins:
+                other = self._received.setdefault(_key(pin), pin)
+                self._received[_key(pin)] = max(other, pin, key=lambda each: (each.left_s, each.backend))
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Exchange pins after the active backends have changed, and every RESENT_S."""
+        due = trio.current_time() + RESENT_S
+        while True:
+            with trio.move_on_at(due):
+                await self._wake.wait()
+            await trio.sleep(BATCH_S)
+            self._wake = trio.Event()
+            received, self._received = self._received, {}
+            lost, self._lost = self._lost, set()
+            sends = self._follow_backends() or bool(lost) or trio.current_time() >= due
+            known = {
+                (version, number): choices
+                for each in self._choices.values()
+                for version, choices in each.items()
+                for number in choices.members
+            }
+            try:
+                if lost:
+                    await self._delete(lost)
+                if known and received:
+                    await self._adopt(received, known)
+                if known and sends:
+                    await self._send(known)
+            except KernelError as error:
+                log.warning("callers' backends not shared with other hosts", error=error.what, seldom=True)
+            if sends:
+                due = trio.current_time() + RESENT_S
+
+    def _follow_backends(self) -> bool:
+        """Recompute the choices of the changed services. Return whether one has a new active backend."""
+        grown, changed, self._changed = False, self._changed, set()
+        for id_ in changed:
+            before = self._choices.pop(id_, {})
+            if self._is_shared(id_):
+                service, backends = self._table[id_], self._table.backends(id_)
+                self._choices[id_] = {
+                    v: pools.choices(service, backends, v) for v in map(family, service.ips)
+                }
+                for version, after in self._choices[id_].items():
+                    grown |= version not in before or bool(after.members.keys() - before[version].members)
+        return grown
+
+    async def _delete(self, lost: set[tuple[int, int]]) -> None:
+        reconciler = self._cluster.reconciler
+        await reconciler.settled()
+        for _ in range(TRIES):
+            void = [pin for pin in (await self._read()).values() if (pin.version, pin.backend) in lost]
+            parts = (self._elements(void[at : at + PINS_AT_ONCE]) for at in range(0, len(void), PINS_AT_ONCE))
+            deleted = [await reconciler.relearn(self._rules, each, {}) for each in parts]
+            if all(deleted):
+                return
+
+    async def _send(self, known: Known) -> None:
+        cluster = self._cluster
+        await cluster.reconciler.settled()
+        displaced = [pin for pin in (await self._read()).values() if is_displaced(pin, known)]
+        for start in range(0, len(displaced), PINS_AT_ONCE):
+            some = displaced[start : start + PINS_AT_ONCE]
+            await queries.ask_all(cluster, {*cluster.alive()} - {cluster.me}, QUERY, some)
+
+    async def _adopt(self, received: Pins, known: Known) -> None:
+        left = [*received.values()]
+        for _ in range(TRIES):
+            own = await self._read()
+            wanted, left = [pin for pin in left if adopts(own.get(_key(pin)), pin, known)], []
+            for start in range(0, len(wanted), PINS_AT_ONCE):
+                some = wanted[start : start + PINS_AT_ONCE]
+                replaced = self._elements(own[key] for key in map(_key, some) if key in own)
+                if not await self._cluster.reconciler.relearn(self._rules, replaced, self._elements(some)):
+                    left += some
+            if not left:
+                return
+
+    async def _read(self) -> Pins:
+        found: Pins = {}
+        for name in ("pins4", "pins6"):
+            learned = await self._cluster.reconciler.expiring(self._rules, name)
+            for number, pin in enumerate(self._parse(learned), 1):
+                found[_key(pin)] = pin
+                if number % PINS_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
+        return found
+
+    def _parse(self, learned: Mapping[Element, Expiring]) -> Iterator[Pin]:
+        for element, found in learned.items():
+            fields = (*key_fields(element, self._rules.sets), found.data)
+            caller, service, backend = (int.from_bytes(each, sys.byteorder) for each in fields)
+            left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
+            yield Pin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
+
+    def _elements(self, pins: Iterable[Pin]) -> dict[Element, Expiring]:
+        found = {}
+        for pin in pins:
+            name, hashes = (
+                f"pins{pin.version}",
+                (n.to_bytes(4, sys.byteorder) for n in (pin.caller, pin.service)),
+            )
+            found[self._rules.key(name, *hashes)] = Expiring(self._rules.value(name, pin.backend), pin.left_s)
+        return found
+
+
+def _key(pin: Pin) -> tuple[int, int, int]:
+    return pin.version, pin.caller, pin.service

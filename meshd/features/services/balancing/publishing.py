@@ -1,0 +1,108 @@
+"""Decides which published ports this host forwards, and keeps their nftables set elements. No I/O.
+
+Each ``--publish`` of a service is a claim. A port of a claim stays closed while something else on this host
+may be using it, and while an older service claims it too, which happens only if hosts published it at once.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+
+from meshd.core.plan import portranges
+from meshd.core.plan.elements import Elements
+from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.plan.served import Claim, Served, claims_of
+from meshd.features.services.balancing import elements, pools
+from meshd.features.services.model.table import Backend, ServiceId
+from meshd.model import HostId, Service
+
+
+class Publishing:
+    """The state of the ports that services publish on this host."""
+
+    def __init__(self, me: HostId, rules: Ruleset, served: Served) -> None:
+        self._me, self._rules, self._served = me, rules, served
+        self.checks_first = False
+        """Whether new ports stay closed until ``checked`` finds them free. At start-up, they stay open."""
+        self.closed: dict[Claim, Set[int] | None] = {}
+        """Each claim's ports that may be in use, or None for an unchecked claim from start-up."""
+        self._open: dict[ServiceId, list[PortRange]] = {}  # host ports -> the backends' ports
+
+    def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
+        """Handle a changed record, which ``served`` already has. Return the other affected services."""
+        old = {claim: self.closed.pop(claim) for claim in claims_of(id_, before)}
+        for claim in claims_of(id_, service):
+            if claim in old:
+                self.closed[claim] = old[claim]
+            else:
+                self.closed[claim] = _unchecked(claim.ports, old) if self.checks_first else None
+        rivals = (
+            rival
+            for claim in (*old, *claims_of(id_, service))
+            for rival in self._served.conflicting_claims(claim)
+        )
+        return self._reopen({id_, *(rival.service for rival in rivals)}) - {id_}
+
+    def checked(self, taken: Mapping[Claim, Set[int]]) -> set[ServiceId]:
+        """Open the ports of these claims that are not ``taken``. Return the services whose ports changed.
+
+        An open port stays open if a program binds it later. Otherwise any local user could disable a service.
+        """
+        changed = set()
+        for claim in taken.keys() & self.closed.keys():
+            before = self.closed[claim]
+            self.closed[claim] = after = {*taken[claim]} if before is None else before & taken[claim]
+            if after != (before or set()):
+                changed.add(claim.service)
+        return self._reopen(changed)
+
+    def winners(self, claim: Claim) -> list[Claim]:
+        """Return the claims of older services that need some of the same ports."""
+
+        def age(each: Claim) -> tuple[int, ServiceId]:
+            return self._served.services[each.service].created_ms, each.service
+
+        return sorted(
+            (each for each in self._served.conflicting_claims(claim) if age(each) < age(claim)), key=age
+        )
+
+    def forwarded(self, id_: ServiceId) -> Sequence[PortRange]:
+        """Return a service's open host ports, mapped to the backends' ports."""
+        return self._open.get(id_, ())
+
+    def balance(self, id_: ServiceId, backends: Sequence[Backend]) -> None:
+        """Recompute the set elements that forward a service's open host ports to its backends."""
+        found: Elements = {}
+        if ranges := self.forwarded(id_):
+            service = self._served.services[id_]
+            plain = [each for each in ranges if not elements.is_pooled(service, each)]
+            for each in plain:
+                found |= elements.of_host_port(self._rules, service, each, backends, self._me)
+            if len(plain) < len(ranges):
+                found |= pools.of_entry_slots(self._rules, service, backends, self._me)
+        self._rules.put(("host ports", id_), found)
+
+    def _reopen(self, ids: set[ServiceId]) -> set[ServiceId]:
+        for id_ in ids:
+            self._open.pop(id_, None)
+            found: Elements = {}
+            if (service := self._served.services.get(id_)) is not None and service.published:
+                self._open[id_] = ranges = [*self._open_ranges(id_, service)]
+                pooled = (each for each in ranges if elements.is_pooled(service, each))
+                found = pools.of_entries(self._rules, service, pooled)
+            self._rules.put(("entries", id_), found)
+        return ids
+
+    def _open_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRange]:
+        for claim in claims_of(id_, service):
+            lost = {port for each in self.winners(claim) for port in claim.ports.shared(each.ports)}
+            for part in claim.ports.without(lost.union(self.closed[claim] or ())):
+                yield from portranges.to_backends(part, portranges.parse_known(service.ports))
+
+
+def _unchecked(ports: PortRange, old: Mapping[Claim, Set[int] | None]) -> set[int]:
+    """Return the ports of a new claim that the service's ``old`` claims did not have open already."""
+    found = {*ports.ports}
+    for claim, closed in old.items():
+        if claim.ports.has_addresses_of(ports):
+            found -= {*claim.ports.shared(ports)}.difference(closed or ())
+    return found

@@ -1,0 +1,1 @@
+"""Services that containers declare in labels, and warnings about Compose projects."""

@@ -1,0 +1,81 @@
+"""Reports a Compose service that keeps data on several hosts. It changes nothing.
+
+Compose leaves a service's container running when the service is moved to another host. The new container
+starts with an empty volume and has the same name, so callers reach either copy of the data.
+"""
+
+import re
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.state.labels import CONTAINER_PREFIX
+from meshd.core.state.store import Change
+from meshd.features.services.compose.declarations import is_running, owner_of
+from meshd.model import Endpoint, EndpointId, NetworkId, text_first
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.tables import Tables
+
+SPLIT_DATA = AlarmKind("compose-volumes", check="services")
+PER_HOST = "volumes=per-host"  # the endpoint label that says that each host is meant to have its own data
+NAMED_MAX = 5  # limit on the hosts, and on the further services, that the alarm lists
+
+_NO_DATA = re.compile(r"/(etc|dev|(var/)?(run|tmp)|var/lib/docker)(/|$)|.*/(\.?cache|logs?)(/|$)")
+_DATA = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[^.]*)?")
+
+_Key = tuple[str, NetworkId]  # PROJECT/SERVICE, and a network of its containers
+
+
+def holds_data(path: str, *, bind: bool) -> bool:
+    """Return whether a writable named volume or bind mount at this path in a container counts as data.
+
+    Most bind mounts hold configuration or code, so they count only at the paths that databases use.
+    """
+    return not _NO_DATA.match(path) and (not bind or bool(_DATA.fullmatch(path)))
+
+
+class Volumes:
+    """Finds the Compose services whose containers have volumes on more than one host."""
+
+    def __init__(self, tables: Tables, alarms: Alarms) -> None:
+        self._tables, self._alarms = tables, alarms
+        self._containers: dict[_Key, dict[EndpointId, Endpoint]] = {}
+        self._due: set[_Key] = set()
+        self._split: set[_Key] = set()
+
+    def index(self, change: Change) -> None:
+        """Update the lookup table for a changed endpoint record."""
+        for body, present in ((change.former, False), (change.body, True)):
+            if isinstance(body, Endpoint) and body.volume and (owner := owner_of(body)):
+                self._due.add(key := (owner, body.network))
+                containers = self._containers.setdefault(key, {})
+                containers.pop(change.key.id, None)
+                if present and is_running(body) and PER_HOST not in body.labels:
+                    containers[change.key.id] = body
+
+    def review(self) -> None:
+        """Raise the alarm if a service has data on several hosts, or else clear it."""
+        while self._due:
+            self._split.discard(key := self._due.pop())
+            hosts = {each.host for each in self._containers[key].values()}
+            if len(hosts) > 1:
+                self._split.add(key)
+            elif not hosts:
+                del self._containers[key]
+        self._alarms.update(SPLIT_DATA, self._alarm() if self._split else None)
+
+    def _alarm(self) -> Alarm:
+        owner, *others = sorted({owner for owner, _ in self._split})
+        containers = self._containers[min(self._split)].values()
+        hosts = sorted(map(self._tables.host_name, {each.host for each in containers}))
+        summary = (
+            f"the Compose service {owner} runs on {text_first(hosts, NAMED_MAX)} with a volume at "
+            f"{min(each.volume for each in containers)!r}, so its callers may get different data"
+        )
+        if others:
+            summary += f" (also on several hosts: {text_first(others, NAMED_MAX)})"
+        return SPLIT_DATA(
+            summary,
+            f"if that is meant, give the service the label {CONTAINER_PREFIX}{PER_HOST}; "
+            "otherwise, in the project's folder on each host that should not have the service, run",
+            remedy=shell.command("docker", "compose", "rm", "-sf", owner.partition("/")[2]),
+        )

@@ -1,0 +1,243 @@
+"""Checks the health of this host's backends, and writes each change into the endpoint's record.
+
+Only the backend's own host runs its checks, so their cost does not grow with the cluster, and a healthy
+cluster gossips nothing. A backend with an IPv4 and an IPv6 address is checked at both, independently.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+import trio
+
+from meshd.core.state import checkresults
+from meshd.core.state.checkresults import Result
+from meshd.errors import MeshdError
+from meshd.features.endpoints import amend
+from meshd.features.services.health import probe
+from meshd.features.services.health.verdict import Verdict
+from meshd.features.services.model.checkspec import Check
+from meshd.features.services.trust import state_is_current
+from meshd.model import Endpoint, EndpointId, NetworkId, text_ip
+from meshd.system.agent.cluster import Cluster
+
+log = structlog.get_logger("meshd.services")
+
+REWRITE_S = 1.0  # interval for retrying a result that could not be recorded
+RETRY_S = 0.25  # time from the start of a failed health check to its retry
+# If a backend that usually answers quickly leaves a health check unanswered for this long, a second check
+# starts in parallel.
+OVERLAP_S = 0.4
+# Limit on the health checks that one host runs per second, which bounds CPU time and conntrack entries. If
+# there are more checks, each runs less often.
+CHECKS_PER_S = 200
+TLS_COST = 4  # an HTTPS check counts as this many, because of its handshake
+
+Checks = Mapping[str, Check]
+"""An endpoint's health checks, by the name of the service that requires each."""
+
+
+@dataclass
+class _Job:
+    """One health check of one endpoint."""
+
+    endpoint: EndpointId
+    check: Check
+    services: frozenset[str]  # the services that require the check
+    # False if the endpoint has no second address that can be checked. The first one's result then counts for
+    # both IP versions.
+    is_dual_stack: bool
+
+
+class Checker:
+    """Runs the health checks of local backends. ``checks_of`` returns the checks that an endpoint needs."""
+
+    def __init__(self, cluster: Cluster, checks_of: Callable[[EndpointId], Checks]) -> None:
+        self._cluster = cluster
+        self._checks_of = checks_of
+        self._due: set[EndpointId] = set()  # endpoints whose checks may have changed
+        self._wake = trio.Event()
+        self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
+        self._load = 0.0  # the checks per second that the services ask for
+        self.failures: dict[tuple[EndpointId, Check], str] = {}
+        """Why each check last failed at an endpoint's first address, or "" if it passes."""
+
+    def review(self, endpoint: EndpointId) -> None:
+        """Note that an endpoint, or the services that select it, may have changed."""
+        if endpoint in self._running or self._is_local(endpoint):
+            self._due.add(endpoint)
+            self._wake.set()
+
+    def review_network(self, network: NetworkId) -> None:
+        """Note that the services of a network may have changed."""
+        self._due.update(self._cluster.endpoints.at(network, self._cluster.me))
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Keep one task running for each check of each local endpoint."""
+        self._due.update(self._cluster.endpoints.of(self._cluster.me))
+        async with trio.open_nursery() as nursery:
+            while True:
+                due, self._due, self._wake = self._due, set(), trio.Event()
+                for id_ in due:
+                    self._restart_if_changed(nursery, id_)
+                await self._wake.wait()
+
+    def _is_local(self, id_: EndpointId) -> bool:
+        return id_ in self._cluster.endpoints and self._cluster.endpoints[id_].host == self._cluster.me
+
+    def _restart_if_changed(self, nursery: trio.Nursery, id_: EndpointId) -> None:
+        local = self._is_local(id_)
+        checks = self._checks_of(id_) if local else {}
+        if id_ in self._running:
+            before, scope = self._running[id_]
+            if before == checks:
+                return
+            scope.cancel()
+            del self._running[id_]
+        endpoint = self._cluster.endpoints.get(id_)
+        if checks or (local and endpoint is not None and checkresults.services_of(endpoint)):
+            self._running[id_] = checks, trio.CancelScope()
+            nursery.start_soon(self._watch, id_, *self._running[id_])
+
+    async def _watch(self, id_: EndpointId, checks: Checks, scope: trio.CancelScope) -> None:
+        """Run an endpoint's health checks, and remove the results of discontinued checks from its record."""
+        with scope:
+            async with trio.open_nursery() as nursery:
+                endpoint = self._cluster.endpoints.get(id_)
+                for check in set(checks.values()) if endpoint else ():  # services share an equal check
+                    services = frozenset(name for name in checks if checks[name] == check)
+                    job = _Job(id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:]))
+                    nursery.start_soon(self._run_repeatedly, job, False)
+                    if job.is_dual_stack:
+                        nursery.start_soon(self._run_repeatedly, job, True)
+                while True:
+                    if await self._write(id_, partial(checkresults.keep_only, {*checks})):
+                        break
+                    await trio.sleep(REWRITE_S)
+            if not scope.cancel_called:
+                del self._running[id_]
+
+    async def _run_repeatedly(self, job: _Job, second: bool) -> None:
+        """Keep running a check at the endpoint's first address, or at its ``second`` one."""
+        check, quick, failure = job.check, False, ""
+        verdict = Verdict(check, self._recorded_result(job, 6 if second else 4), trio.current_time())
+        # Timing that an operator chose is followed exactly.
+        hurries = check.settings().keys().isdisjoint(("timeout", "interval", "failures"))
+        load = (TLS_COST if check.tls else 1) / check.interval_s
+        self._load += load
+        try:
+            while True:
+                began, runs = trio.current_time(), await self._attempt(job, second, overlap=quick)
+                if "" in runs:
+                    verdict.passed()
+                else:
+                    for run in runs:
+                        verdict.failed(trio.current_time(), timed_out=isinstance(run, probe.TimedOut))
+                        failure = str(run)  # msgspec encodes no subclass of str
+                quick = hurries and "" in runs and trio.current_time() - began < OVERLAP_S
+                pause = check.interval_s * max(1, self._load / CHECKS_PER_S)
+                if second:
+                    job.is_dual_stack = bool(runs)
+                if runs and hurries and 0 < verdict.failures < check.failures:
+                    pause = RETRY_S
+                elif runs and verdict.result is not Result.UNCHECKED:
+                    while not await self._record(job, second, verdict.result, failure):
+                        if trio.current_time() + REWRITE_S >= began + pause:
+                            break
+                        await trio.sleep(REWRITE_S)
+                await trio.sleep_until(began + pause)
+        finally:
+            self._load -= load
+            if not second:
+                self.failures.pop((job.endpoint, check), None)
+
+    def _recorded_result(self, job: _Job, version: int) -> Result:
+        """Return the recorded result that all of a check's services share, or else UNCHECKED."""
+        endpoint = self._cluster.endpoints.get(job.endpoint)
+        found = {checkresults.result(endpoint, name, version) for name in job.services} if endpoint else set()
+        return found.pop() if len(found) == 1 else Result.UNCHECKED
+
+    async def _attempt(self, job: _Job, second: bool, *, overlap: bool) -> list[str]:
+        """Run a health check, and return the result of each run: "" if it passed, or else the reason.
+
+        With ``overlap``, a second run starts in parallel if the first is slow. That finds a hung backend
+        sooner than two timeouts in a row, and each run keeps its full timeout. Callers do not set ``overlap``
+        for a backend that is always slow, because it would double the backend's load.
+        """
+        results: list[str | None] = []
+
+        async def retry() -> None:
+            with waiting:
+                await trio.sleep(OVERLAP_S)
+            if not waiting.cancel_called:
+                results.append(await self._probe(job, second))
+
+        waiting = trio.CancelScope()
+        async with trio.open_nursery() as nursery:
+            if overlap:
+                nursery.start_soon(retry)
+            results.append(await self._probe(job, second))
+            waiting.cancel()
+        return [each for each in results if each is not None]
+
+    async def _probe(self, job: _Job, second: bool) -> str | None:
+        """Return why the check fails, "" if it passes, or None if it could not be run."""
+        endpoint = self._cluster.endpoints.get(job.endpoint)
+        network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
+        if endpoint is None or network is None:
+            return None
+        ids = self._cluster.attachments.host_access() & self._cluster.endpoints.at(
+            endpoint.network, endpoint.host
+        )
+        own = next((self._cluster.endpoints[each] for each in ids), None)
+        if second and own is not None:
+            return None  # it would come from the host's own address, which network policy may deny
+        try:
+            return await probe.probe(probe.route_to(network, endpoint, own, second=second), job.check)
+        except probe.NotRun as error:
+            log.warning("health check not run", endpoint=endpoint.name, error=str(error), seldom=True)
+            return None
+
+    async def _record(self, job: _Job, second: bool, result: Result, failure: str) -> bool:
+        """Write a result into the endpoint's record if it is new. Return False if that should be retried."""
+        endpoint = self._cluster.endpoints.get(job.endpoint)
+        if endpoint is None:
+            return True
+        versions = (6,) if second else (4,) if job.is_dual_stack else (4, 6)
+        if result is Result.PASSING:
+            failure = ""
+        if not second:
+            self.failures[job.endpoint, job.check] = failure
+        if all(self._recorded_result(job, version) is result for version in versions):
+            return True
+        if not await self._write(job.endpoint, partial(_with_result, job.services, versions, result)):
+            return False
+        address = text_ip(endpoint.ips[-1 if second else 0])
+        fields = {"endpoint": endpoint.name, "address": address, "check": str(job.check)}
+        log.info("health changed", **fields, result=failure or "passes")
+        return True
+
+    async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
+        """Change the endpoint's record. Return False if that failed and should be retried."""
+        if not state_is_current(self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock):
+            # This host's records may be outdated, for example after a restore from a backup. Writing an
+            # update could then bring a deleted endpoint back.
+            return False
+        try:
+            await amend.update(self._cluster, id_, change)
+        except MeshdError as error:
+            if self._is_local(id_):
+                log.warning("health not recorded", error=error.what, seldom=True)
+                return False
+        return True
+
+
+def _with_result(
+    services: Iterable[str], versions: Collection[int], result: Result, endpoint: Endpoint
+) -> Endpoint:
+    for name in services:
+        both = [result if each in versions else checkresults.result(endpoint, name, each) for each in (4, 6)]
+        endpoint = checkresults.with_results(endpoint, {name}, both)
+    return endpoint

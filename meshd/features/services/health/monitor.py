@@ -1,0 +1,210 @@
+"""Reports the state of services and their backends as events, alarms and metrics. It changes nothing."""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.state import checkresults, readiness
+from meshd.core.state.checkresults import Result
+from meshd.core.state.store import Change
+from meshd.features.services.health.trouble import FaultHistory
+from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
+from meshd.model import Endpoint, EndpointId, Service, text_first, text_id, text_ip
+from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.eventlog import endpoint_fields
+from meshd.system.agent.events import EventBus
+from meshd.system.agent.tables import Tables
+
+NO_BACKENDS = AlarmKind("no-backends", check="services")
+LOST_BACKENDS = AlarmKind("lost-backends", check="services")
+
+BATCH_S = 0.2  # delay before backends are recounted, so that one count covers a burst of changes
+COUNTED_AT_ONCE = 200  # services recounted before yielding to the event loop
+NAMED_MAX = 5  # limit on the services named in an alarm
+
+_COMING_OR_GOING = (readiness.Health.STARTING, readiness.Health.STOPPING)
+
+
+class _Faults:
+    """The recent faults of one service."""
+
+    def __init__(self) -> None:
+        self.outage = FaultHistory()  # the service has no ready backend
+        self._backends: dict[EndpointId, FaultHistory] = {}  # the backend is out of service
+        self.review_at = math.inf  # when ``update`` is due even without a change
+
+    def update(self, service: Service, backends: Sequence[Backend], now: float) -> None:
+        """Note the present states of the service's backends."""
+        out, before = {*_out_of_service(service, backends)}, self._backends
+        troubles = {
+            b.id: before.get(b.id) or FaultHistory() for b in backends if b.id in out or b.id in before
+        }
+        times = [trouble.update(now, present=id_ in out) for id_, trouble in troubles.items()]
+        self._backends = {id_: trouble for id_, trouble in troubles.items() if not trouble.is_over}
+        is_up = any(
+            each.state == "ready"
+            or (_is_busy(service, each) and not troubles.get(each.id, FaultHistory()).lasting)
+            for each in backends
+        )
+        self.review_at = min((*times, self.outage.update(now, present=not is_up)))
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the service is reported as down. A flapping service stays down until it is steady."""
+        return self.outage.present or self.outage.flapping
+
+    @property
+    def lost(self) -> int:
+        """The number of backends that have been out of service for a while, or keep dropping out."""
+        return sum(each.lasting or each.flapping for each in self._backends.values())
+
+    @property
+    def is_over(self) -> bool:
+        """Whether there is nothing left to remember."""
+        return self.outage.is_over and not self._backends
+
+
+class Monitor:
+    """Counts each service's backends by state, and reports changes as events and alarms."""
+
+    def __init__(self, tables: Tables, alarms: Alarms, events: EventBus, table: ServiceTable) -> None:
+        self._tables = tables
+        self._alarms = alarms
+        self._events = events
+        self._table = table
+        self._counts: dict[ServiceId, Counter[str]] = {}
+        self._faults: dict[ServiceId, _Faults] = {}  # only for services that had a fault recently
+        self._due = set(table)
+        self._wake = trio.Event()
+        table.listeners.append(self._changed)
+
+    def _changed(self, id_: ServiceId) -> None:
+        self._due.add(id_)
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Recount the backends of each service that changes, or whose faults have reached a time limit."""
+        while True:
+            now = trio.current_time()
+            self._due.update(id_ for id_, faults in self._faults.items() if faults.review_at <= now)
+            due, self._due, self._wake = self._due, set(), trio.Event()
+            for number, id_ in enumerate(due, 1):
+                self._recount(id_)
+                if number % COUNTED_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
+            self._update_alarms()
+            with trio.move_on_at(min((each.review_at for each in self._faults.values()), default=math.inf)):
+                await self._wake.wait()
+            await trio.sleep(BATCH_S)
+
+    def _recount(self, id_: ServiceId) -> None:
+        is_known = self._counts.pop(id_, None) is not None
+        faults = self._faults.pop(id_, None) or _Faults()
+        if id_ not in self._table:
+            return
+        service, backends, was_down = self._table[id_], self._table.backends(id_), faults.is_down
+        counts = self._counts[id_] = Counter(ready=0)
+        counts.update(backend.state for backend in backends)
+        faults.update(service, backends, trio.current_time())
+        if not faults.is_over:
+            self._faults[id_] = faults
+        if is_known and was_down != faults.is_down:
+            fields = self._fields(id_, service)
+            self._events.publish("service-down" if faults.is_down else "service-up", **fields)
+
+    def _update_alarms(self) -> None:
+        down, flapping, partial = [], [], {}
+        for id_, faults in self._faults.items():
+            if id_ not in self._table:
+                continue
+            name = "/".join(self._names(self._table[id_]))
+            if faults.outage.flapping:
+                flapping.append(name)
+            elif faults.outage.present:
+                down.append(name)
+            elif faults.lost:
+                partial[name] = faults.lost, self._counts[id_].total()
+        self._report_down(sorted(down), "")
+        self._report_down(sorted(flapping), "repeatedly")
+        self._alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
+
+    def _report_down(self, names: Sequence[str], how: str) -> None:
+        if not names:
+            self._alarms.clear(NO_BACKENDS, how)
+            return
+        noun, verb = ("services", "have") if names[1:] else ("service", "has")
+        summary = " ".join(filter(None, (noun, text_first(names, NAMED_MAX), how, verb, "no ready backend")))
+        remedy = shell.meshctl("service", "inspect", names[0])
+        self._alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
+
+    def backends(self) -> dict[tuple[str, str, str], int]:
+        """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""
+        return {
+            (*self._names(self._table[id_]), state): count
+            for id_, counts in self._counts.items()
+            if id_ in self._table
+            for state, count in counts.items()
+        }
+
+    def service_changed(self, change: Change) -> None:
+        """Publish the event for a changed service record."""
+        service = change.body or change.former
+        if not isinstance(service, Service) or change.body == change.former:
+            return
+        events, fields = self._events, self._fields(change.key.id, service)
+        if change.body is None:
+            events.publish("service-removed", **fields)
+        else:
+            events.publish("service-created" if change.former is None else "service-updated", **fields)
+
+    def endpoint_changed(self, change: Change) -> None:
+        """Publish an event if an endpoint has become ready, unhealthy or draining."""
+        before, after = change.former, change.body
+        if isinstance(before, Endpoint) and isinstance(after, Endpoint):
+            state, reason = readiness.overall(after)
+            if state != readiness.overall(before).state:
+                fields = endpoint_fields(self._tables, change.key.id, after)
+                self._events.publish("endpoint-readiness", **fields, state=state, reason=reason)
+
+    def _names(self, service: Service) -> tuple[str, str]:
+        return self._tables.networks.display_name(service.network) or text_id(service.network), service.name
+
+    def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
+        network, name = self._names(service)
+        return {"id": text_id(id_), "network": network, "name": name, "ips": [*map(text_ip, service.ips)]}
+
+
+def _lost_alarm(partial: Mapping[str, tuple[int, int]]) -> Alarm:
+    """Describe the services that have lost backends, given each one's lost and total backends."""
+    first, *others = sorted(partial)
+    lost, total = partial[first]
+    summary = f"{lost} of {total} backends of service {first} {'is' if lost == 1 else 'are'} down or unstable"
+    if others:
+        summary += f", as are some of {text_first(others, NAMED_MAX)}"
+    return LOST_BACKENDS(summary, "see why", remedy=shell.meshctl("service", "inspect", first))
+
+
+def _out_of_service(service: Service, backends: Sequence[Backend]) -> Iterator[EndpointId]:
+    """Yield the backends that should take connections but do not, in one address family or in all."""
+
+    def results(backend: Backend) -> list[Result]:
+        versions = (4, 6) if service.check else ()
+        return [checkresults.result(backend.endpoint, service.name, version) for version in versions]
+
+    # Many applications listen only on IPv4. That is a fault only if their other replicas answer on IPv6.
+    serves_v6 = any(results(each)[1:] == [Result.PASSING] for each in backends)
+    for each in backends:
+        endpoint = each.endpoint
+        if endpoint.draining or endpoint.link == "gone" or endpoint.health in _COMING_OR_GOING:
+            continue
+        if each.state != "ready" or Result.FAILING in results(each)[: 2 if serves_v6 else 1]:
+            yield each.id
+
+
+def _is_busy(service: Service, backend: Backend) -> bool:
+    """Return whether a backend still gets connections although its checks time out."""
+    return backend.active and checkresults.result(backend.endpoint, service.name) is Result.SLOW

@@ -1,0 +1,62 @@
+"""Finds the health checks that services require, and lets other hosts ask why a check fails."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.core.state import checkresults
+from meshd.errors import BadRequest
+from meshd.features.hosts import queries
+from meshd.features.services.health.checker import Checker, Checks
+from meshd.features.services.model import checkspec, spec
+from meshd.features.services.model.checkspec import Check
+from meshd.features.services.model.table import Backend, ServiceTable
+from meshd.model import EndpointId, Service
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+
+
+class _Question(msgspec.Struct, frozen=True):
+    endpoint: bytes
+    service: str
+
+
+QUERY = Query("check-failure", _Question, str, timeout_s=1.0)
+
+
+def checks_of(table: ServiceTable, endpoint: EndpointId) -> Checks:
+    """Return the checks of the services that select an endpoint."""
+    services = (table[id_] for id_ in table.selecting(endpoint))
+    return {service.name: check for service in services if (check := _check_of(service)) is not None}
+
+
+def _check_of(service: Service) -> Check | None:
+    """Return a service's health check, with the default port filled in.
+
+    Returns None if the service has no check, or if this version of meshd cannot run the check.
+    """
+    try:
+        check = checkspec.parse(service.check)
+    except BadRequest:
+        return None
+    port = check.port or spec.check_port(service)
+    return check._replace(port=port) if port else None
+
+
+async def failures(cluster: Cluster, service: Service, backends: Iterable[Backend]) -> dict[EndpointId, str]:
+    """Ask each failing backend's host why the health check fails. Skip hosts that do not answer."""
+    hosts = {
+        each.id: each.endpoint.host
+        for each in backends
+        if each.state == "unhealthy" and service.name in checkresults.failed(each.endpoint)
+    }
+    found, _ = await queries.gather(
+        hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _Question(id_, service.name))
+    )
+    return found
+
+
+async def answer(service_table: ServiceTable, checker: Checker, asked: _Question) -> str:
+    """Return why a local backend failed its last check, or "" if it passed."""
+    check = checks_of(service_table, asked.endpoint).get(asked.service)
+    return "" if check is None else checker.failures.get((asked.endpoint, check), "")

@@ -1,0 +1,1 @@
+"""The settings, records and backends of services. No I/O."""

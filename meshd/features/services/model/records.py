@@ -1,0 +1,101 @@
+"""Builds the records of a service, and the grants that reserve and release its address. No I/O.
+
+The host that creates a service grants one of its own addresses to SERVICES, a placeholder that is not a host.
+No host then owns the address, so not even an earlier version of meshd assigns it to an endpoint. When the
+service is removed, a second grant returns the address. That grant is computed from the service's record
+alone, so any host may write it.
+
+In a record's version, ``incarnation`` identifies one creation of the service and ``counter`` orders its
+updates (state/edits.py). If two hosts create the same service, the later creation wins. A tombstone outranks
+every update. So a replaced or removed service never comes back, and its address can safely be returned.
+"""
+
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.core.state import edits
+from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.singles import SERVICES
+from meshd.features.services.model.spec import Settings
+from meshd.features.services.model.table import service_id
+from meshd.model import Grant, HostId, Item, Kind, Service
+
+
+class Source(NamedTuple):
+    """Where a service's settings come from. The fields are those of ``Service``."""
+
+    label: str = ""
+    owner: str = ""
+    manual: bool = False
+
+
+OPERATOR = Source(manual=True)
+
+
+def source_of(service: Service) -> Source:
+    """Return where a service's settings come from."""
+    return Source(service.label, service.owner, service.manual)
+
+
+def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
+    """Build the grant that reserves the address number ``index`` for a service.
+
+    Raises ValueError unless the host ``me`` owns the address.
+    """
+    owner, leaf = book.block_of(network, index) or (None, None)
+    if leaf is None or owner != me:
+        raise ValueError("only its owner can reserve an index")
+    return grant_item(Grant(network, index, 1, SERVICES, me, leaf.grant))
+
+
+def release(service: Service) -> Item:
+    """Build the grant that returns a service's address to the host that created the service."""
+    return grant_item(Grant(service.network, service.index, 1, service.creator, SERVICES, service.grant))
+
+
+def created(service: Service, before: Item | None, random: int) -> Item:
+    """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
+    version = edits.service_creation(before, service.creator, service.created_ms, random)
+    kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
+    return edits.with_ancestry(
+        before, Item(kind, service_id(service.network, service.name), version, service)
+    )
+
+
+def updated(
+    item: Item, settings: Settings, me: HostId, source: Source | None = None, *, now_ms: int = 0
+) -> Item:
+    """Build the next version of a service's record. Its source stays the same unless one is given."""
+    source = source or source_of(body_of(item))
+    body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
+    return edits.with_ancestry(item, Item(item.kind, item.id, edits.update(item, me, now_ms), body))
+
+
+def removed(item: Item, me: HostId) -> Item:
+    """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
+    empty = Settings((), (), (), "", affinity=False)
+    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict())
+    return edits.with_ancestry(
+        item, Item(item.kind, item.id, edits.service_removal(item, me), body, dead=True)
+    )
+
+
+def ended(before: Item | None, after: Item | None) -> Service | None:
+    """Return the service of the record ``before``, if its successor ``after`` frees the service's address.
+
+    That is the case if ``after`` is the service's tombstone, or a later creation of the service. Otherwise
+    return None.
+    """
+    if before is None or after is None or before.dead or before.kind != Kind.SERVICE:
+        return None
+    superseded = after.version.incarnation > before.version.incarnation
+    same_removed = after.dead and after.version.incarnation == before.version.incarnation
+    return body_of(before) if superseded or same_removed else None
+
+
+def body_of(item: Item) -> Service:
+    """Return the body of a service's record or tombstone."""
+    if not isinstance(item.body, Service):
+        raise TypeError("not a service's record")
+    return item.body

@@ -1,0 +1,167 @@
+"""Finds out whether the ports that a service publishes are free on the hosts."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from ipaddress import ip_network
+from typing import cast
+
+import msgspec
+
+from meshd.core.plan import portranges, publish
+from meshd.core.plan.portranges import PROTOCOLS, PortRange
+from meshd.core.plan.publish import PortIndex, Publication
+from meshd.core.plan.served import Served
+from meshd.core.state import capabilities
+from meshd.errors import Conflict
+from meshd.features.hosts import queries
+from meshd.features.services.model import lanspec
+from meshd.model import HostId, Kind, Service, text_first
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+from meshd.system.kernel.firewall.nft import ForeignPort
+from meshd.system.kernel.host.sockets import Listener
+
+NAMED_MAX = 5  # limit on the conflicts named in one error
+
+HostPort = tuple[int, str]
+"""A port number on a host, and its protocol ("tcp" or "udp")."""
+
+
+class Question(msgspec.Struct, frozen=True):
+    """Asks a host whether it can publish these ports."""
+
+    ports: list[HostPort]  # single ports on every address
+    families: list[int]  # the IP versions to publish in: 4, 6 or both
+    ranges: tuple[str, ...] = ()  # port ranges, and ports on an address, as records store them
+
+
+class Taken(msgspec.Struct, frozen=True):
+    """A port that a host cannot publish."""
+
+    port: HostPort
+    holder: str  # what uses the port, such as "a socket of uid 0", for messages
+    absent: str = ""  # instead of a holder: the asked range, if the host has none of its addresses
+
+
+QUERY = Query("service-ports", Question, list[Taken])
+
+
+class PortUsers:
+    """A snapshot of the sockets, endpoints and other daemons that use this host's ports."""
+
+    def __init__(self, addresses: Collection[bytes], lan_addresses: Iterable[bytes]) -> None:
+        self._addresses = addresses
+        self._own_addresses = {*addresses}.difference(lan_addresses)
+        self._users: PortIndex[str] = PortIndex()
+
+    @classmethod
+    async def read(cls, cluster: Cluster) -> "PortUsers":
+        """Take the snapshot. Raises KernelError."""
+        in_kernel, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
+        addresses = await in_kernel(kernel.local_addresses)
+        services = (cast("Service", each.body) for each in cluster.store.live(Kind.SERVICE))
+        users = cls(addresses, (ip for each in services for ip in lanspec.packed(each.lan_addresses)))
+        for other in await in_kernel(kernel.published_elsewhere):
+            users._add(f"another cluster's daemon (table inet {other.table})", other)
+        for listener in await in_kernel(kernel.listeners):
+            users._add(f"a socket of uid {listener.uid}", listener)
+        for holder, port in (
+            ("the overlay networks' traffic", cluster.settings.vxlan.port),
+            ("the encrypted networks' traffic", cluster.settings.wireguard.port),
+        ):
+            users._users.add(holder, Publication(0, None, port, port, 1, PROTOCOLS["udp"]))
+        for id_ in cluster.attachments:
+            if (endpoint := cluster.endpoints.get(id_)) is not None:
+                for each in publish.parse_known(endpoint.published):
+                    users._users.add(f"endpoint {endpoint.name}", each)
+        return users
+
+    def _add(self, holder: str, user: Listener | ForeignPort) -> None:
+        family = user.families[0] if len(user.families) == 1 else 0
+        self._users.add(holder, Publication(family, user.address, user.port, user.port, 1, user.protocol))
+
+    def has_address(self, wanted: PortRange) -> bool:
+        """Return whether this host has an address on which ``wanted`` would be open."""
+        return _is_open(wanted, self._addresses)
+
+    def has_own_address(self, wanted: PortRange) -> bool:
+        """Like ``has_address``, but without LAN addresses, which belong to services and not to a host."""
+        return _is_open(wanted, self._own_addresses)
+
+    def holders(self, wanted: PortRange, families: Iterable[int]) -> dict[int, str]:
+        """Return those ports of ``wanted`` that are in use in the IP versions ``families``, and by what."""
+        found: dict[int, str] = {}
+        versions = {*filter(wanted.has_family, families)}
+        for holder, used in self._users.clashing(wanted.on_all_addresses()):
+            # A socket on every address is no obstacle on a host that lacks the published address.
+            meets = self.has_own_address(wanted) if used.address is None else wanted.has_address(used.address)
+            if meets and versions.intersection(used.families()):
+                found |= {port: holder for port, _ in used.ports() if port in wanted.ports}
+        return found
+
+
+def _is_open(wanted: PortRange, addresses: Iterable[bytes]) -> bool:
+    if wanted.where is None or wanted.where.is_loopback or not wanted.where.prefixlen:
+        return True
+    return any(map(wanted.has_address, addresses))
+
+
+async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
+    """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
+    users, found = await PortUsers.read(cluster), []
+    singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
+    for each in (*singles, *portranges.parse_known(question.ranges)):
+        if holders := users.holders(each, question.families):
+            found.append(Taken((min(holders), each.protocol), holders[min(holders)]))
+        elif not users.has_address(each):
+            found.append(Taken((each.port, each.protocol), "", absent=str(each)))
+    return found
+
+
+async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[HostId]:
+    """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
+    where = ip_network(address)
+    published = (each for one in served.services.values() for each in portranges.parse_known(one.published))
+    if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
+        return []
+    question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))
+    answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
+    too_old = {each.id for each in capabilities.members_lacking("port-options", cluster.members.values(), ())}
+    return [host for host, absent in answers.items() if not absent and host not in too_old]
+
+
+async def check(
+    cluster: Cluster,
+    hosts: Collection[HostId],
+    wanted: Sequence[PortRange],
+    families: list[int],
+    lan_addresses: tuple[str, ...],
+) -> list[str]:
+    """Ask the hosts whether the ports are free. Warn if some did not answer, or if none has an address.
+
+    ``lan_addresses`` are those of the ports' service. Raises Conflict, naming the hosts that use a port.
+    """
+    singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain)
+    question = Question(singles, families, tuple(str(each) for each in wanted if not each.is_plain))
+    answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
+    conflicts = sorted(
+        f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
+        for host, taken in answers.items()
+        for each in taken
+        if each.holder
+    )
+    if conflicts:
+        hint = "choose another host port, or free this one; ss -lntup names the owner of a socket"
+        if lan_addresses and any(each.where is None for each in wanted):
+            hint = f"publish the port only on the LAN address (ADDRESS:HOSTPORT:PORT), {hint}"
+        raise Conflict(f"publish: {text_first(conflicts, NAMED_MAX)}; nothing was changed", hint)
+    silent = cluster.host_names(errors)
+    unchecked = f"the published ports were not checked on {silent}, which did not answer"
+    if silent:
+        return [f"{unchecked}; meshctl doctor --all reports any conflict later"]
+    absent = Counter(each.absent for taken in answers.values() for each in taken)
+    return [
+        f"no host has an address for {text}; the port opens on a host when it gets one"
+        for text in question.ranges
+        if absent[text] == len(answers) and not lanspec.with_ports(lan_addresses, (text,))
+    ]
