@@ -103,7 +103,6 @@ With br_netfilter, other programs' rules run in between, and some overwrite the 
 """
 
 REFUSED = "0:38"  # a denied packet on its way to the host, which answers it with an error
-UNJUDGED = "0:39"  # a packet that enters the policy's rules during a handover (policy/enforce/handover.py)
 DEFERRED = "0:3a"  # a packet whose verdict waits for conntrack (policy/nftables/kubeproxy.py)
 DEFERRED_TRACKED = "0:3b"  # the same packet after conntrack has seen it
 FROM_NODE = "0:3c"  # a packet that has entered the bridge through the Kubernetes node's own port

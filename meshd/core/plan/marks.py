@@ -53,7 +53,6 @@ ALL = sum(field.mask for field in FIELDS)
 # IP hook postrouting sees SECOND_PASS, and must leave it alone.
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
-ENTERED = RETURN  # a packet between the chains of policy/enforce/handover.py
 
 POD_VERDICT = 0x0080_0000
 """Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.

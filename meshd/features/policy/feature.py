@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from meshd.core.plan import names
+from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
 from meshd.core.state.rulings import Flow, Ruling
 from meshd.core.state.store import Change
@@ -23,7 +24,6 @@ from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import barrier, enforceable, newrules, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
-from meshd.features.policy.enforce.handover import Handover, at_stop
 from meshd.features.policy.enforce.ledger import Ledger
 from meshd.features.policy.enforce.tracker import Tracker
 from meshd.features.policy.model import records, requests
@@ -93,7 +93,6 @@ class PolicyFeature(Feature):
         self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
-        self.handover = Handover()
         self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
         self.apply_ctx = ApplyContext(
             cluster,
@@ -156,14 +155,8 @@ class PolicyFeature(Feature):
                 Kind.NETWORK: lambda change: self.kube_proxy.network_changed(change.key.id),
             },
         )
-        yield Hooks(rulesets=[self.handover], tasks=[self._delete_handover_table], on_stop=[self._hand_over])
-
-    async def _hand_over(self) -> None:
-        await at_stop(self.cluster.reconciler, self.enforcer, self.ledger, self.handover)
-
-    async def _delete_handover_table(self) -> None:
-        """As a task, this runs once the policy's own rules are in the kernel."""
-        self.handover.put("all", {})
+        # Earlier versions leave this table behind when they stop. It has no elements here, so it is deleted.
+        yield Hooks(rulesets=[Ruleset("handover", {}, {"bridge": ""})])
 
     def _record_hooks(self) -> Hooks:
         """Follow the records, merge those of twins, and answer other hosts."""

@@ -164,10 +164,6 @@ class Reconciler:
         await self.in_kernel_thread(self._forwarding.remove)
         await self.in_kernel_thread(self._writer.routes.remove, self._route_sets.release())
 
-    async def remove_barrier(self, *rulesets: Ruleset) -> None:
-        """Delete the policy barrier and these rulesets' tables, just before exiting. Raises KernelError."""
-        await self.in_kernel_thread(self._writer.remove_barrier, rulesets)
-
     async def remove_early_copies(self) -> None:
         """Delete the copies of routing rules that precede a VPN's, just before exiting."""
         await self.in_kernel_thread(self._writer.routes.remove_early_copies)

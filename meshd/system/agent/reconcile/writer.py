@@ -303,12 +303,6 @@ class KernelWriter:
         found["stale"] += stale
 
     # --- before the daemon exits ----------------------------------------------------------------------------
-    def remove_barrier(self, rulesets: Iterable[Ruleset]) -> None:
-        """Delete the policy barrier and these rulesets' tables. Raises KernelError."""
-        self._barrier.remove(self._cache.have.links)
-        for ruleset in rulesets:
-            self._rulesets.tables(ruleset).remove()
-
     def release_forwarding(self) -> None:
         """Turn off the forwarding that the daemon turned on, unless a network or relaying needs it."""
         if not self._cache.have.firewall and not self._forwarding.relay_device:

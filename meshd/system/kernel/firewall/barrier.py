@@ -110,11 +110,6 @@ class Barrier:
         self._converge(links)
         return [_named(slot) for slot in damaged if slot in self._installed]
 
-    def remove(self, links: Mapping[str, Link]) -> None:
-        """Delete all filters."""
-        self._guarded, self._pending, self.inherited = set(), set(), set()
-        self._converge(links)
-
     def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
         barred = self._guarded | self._pending
