@@ -6,6 +6,7 @@ from typing import NamedTuple
 from meshd.core.plan.served import Served
 from meshd.features.acceleration.feature import AccelerationFeature
 from meshd.features.addresses.feature import AddressesFeature
+from meshd.features.apply.feature import ApplyFeature
 from meshd.features.base import Feature
 from meshd.features.bridges.feature import BridgesFeature
 from meshd.features.clients.feature import ClientsFeature
@@ -21,6 +22,7 @@ from meshd.features.lanaddress.feature import LanAddressFeature
 from meshd.features.monitor.feature import MonitorFeature
 from meshd.features.networks.feature import NetworksFeature
 from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.feature import PolicyFeature
 from meshd.features.relays.feature import RelaysFeature
 from meshd.features.services.feature import ServicesFeature
@@ -61,6 +63,7 @@ class Features(NamedTuple):
     lan_address: LanAddressFeature
     feeds: FeedsFeature
     policy: PolicyFeature
+    apply: ApplyFeature
     kubernetes: KubernetesFeature
     diagnose: DiagnoseFeature
     conflicts: ConflictsFeature
@@ -105,10 +108,10 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         dns.static_names,
         endpoints.adoption,
         services.ctx,
-        services.declarations,
-        clients.part,
         kubernetes.verdicts,
     )
+    sections = [networks.manifest, services.manifest, policy.manifest, clients.manifest, dns.manifest]
+    apply = ApplyFeature(cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
     judges = [policy.judge, kubernetes.verdicts.judge]
     diagnose = DiagnoseFeature(
         Doctor(cluster, hosts.mtu_watch, monitor.local_checks),
@@ -130,5 +133,5 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     acceleration = AccelerationFeature(cluster, monitor.prober)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, relays, bridges, clients, services,
-        lan_address, feeds, policy, kubernetes, diagnose, conflicts, docker, cni, acceleration,
+        lan_address, feeds, policy, apply, kubernetes, diagnose, conflicts, docker, cni, acceleration,
     )  # fmt: skip

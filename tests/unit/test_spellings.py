@@ -2,6 +2,7 @@
 
 import click
 import pytest
+import trio
 
 from meshctl.commands import attach, network
 from meshctl.errors import WrongUsage
@@ -12,10 +13,11 @@ from meshd.core.plan import portranges
 from meshd.core.state.networks import docker
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import MeshdError
-from meshd.features.policy.apply import document
 from meshd.features.policy.model import selectors
 from meshd.features.services.model import checkinput, checkspec, labelspec, spec
 from meshd.runtimes.cni import config as cni
+from tests.support.applying import apply
+from tests.support.world import World
 
 WEB = spec.Settings(("80:80/tcp",), (), (), "", affinity=False)
 
@@ -65,7 +67,10 @@ def cni_key(text):
 
 
 def in_file(text):
-    return document.parse("mesh.toml", f"[network.blue.service.web]\nports = 80\n{text}".encode())
+    async def run():
+        await apply(World().hosts[0], f"[network.blue.service.web]\nports = 80\n{text}")
+
+    trio.run(run)
 
 
 def setting(text):

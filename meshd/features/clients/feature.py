@@ -5,6 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.features.apply.section import Run, Section
 from meshd.features.base import Feature, LazyPart
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
@@ -43,6 +44,13 @@ class ClientsFeature(Feature):
             {Kind.LOCAL_CLIENT: lambda _: True, Kind.ATTACHMENT: lambda each: each.ifname == CLIENT_IFNAME},
         )
         self.resolver = resolver
+
+    @on_demand
+    async def manifest(self, run: Run) -> Section:
+        """Return the section for clients in `apply` and `export`."""
+        from meshd.features.clients.manifest import ClientSection
+
+        return ClientSection(run, await self.part.get())
 
     def hooks(self) -> Iterator[Hooks]:
         """Load the rest of the package when this host has a client, or is asked about clients."""

@@ -6,6 +6,7 @@ from typing import ClassVar
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
+from meshd.features.apply.section import Run, Section
 from meshd.features.base import Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.routes import ROUTES
@@ -13,6 +14,7 @@ from meshd.features.dns.server import Resolver
 from meshd.model import Endpoint, Kind, Network
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
+from meshd.system.process.ondemand import on_demand
 
 
 class DnsFeature(Feature):
@@ -41,6 +43,13 @@ class DnsFeature(Feature):
             counter=True,
         ),
     )
+
+    @on_demand
+    async def manifest(self, run: Run) -> Section:
+        """Return the section for static names in `apply` and `export`."""
+        from meshd.features.dns.manifest import DnsSection
+
+        return DnsSection(run, self.cluster, self.static_names)
 
     def hooks(self) -> Iterator[Hooks]:
         """Invalidate cached answers when the records or the members change."""

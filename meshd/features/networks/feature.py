@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from meshd.core.state.store import Change
+from meshd.features.apply.section import Run, Section
 from meshd.features.base import Feature
 from meshd.features.networks.conflicts import ConflictWatch
 from meshd.features.networks.ensure import ensure_bridge
@@ -17,6 +18,7 @@ from meshd.system.agent import clusterlock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.process.ondemand import on_demand
 
 
 class NetworksFeature(Feature):
@@ -28,6 +30,13 @@ class NetworksFeature(Feature):
         self.cluster = cluster
         self.grant_requests = grant_requests
         self.cluster_lock = cluster_lock
+
+    @on_demand
+    async def manifest(self, run: Run) -> Section:
+        """Return the section for networks in `apply` and `export`."""
+        from meshd.features.networks.manifest import NetworkSection
+
+        return NetworkSection(run, self.cluster, self.grant_requests, self.cluster_lock)
 
     def hooks(self) -> Iterator[Hooks]:
         """Complete removals, and report conflicts between networks."""

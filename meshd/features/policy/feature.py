@@ -10,11 +10,11 @@ from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
 from meshd.core.state.rulings import Flow, Ruling
 from meshd.core.state.store import Change
-from meshd.features.base import Feature, LazyPart, Metric
+from meshd.features.apply.section import Run, Section
+from meshd.features.base import Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.adoption import Adoption
-from meshd.features.policy.apply.context import ApplyContext
 from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.audit.recorder import Recorder
 from meshd.features.policy.context import PolicyContext
@@ -31,7 +31,6 @@ from meshd.features.policy.model.records import Policies
 from meshd.features.policy.model.servicepeers import owner_labels, served
 from meshd.features.policy.nftables.kubeproxy import KubeProxy
 from meshd.features.policy.twins import Merger
-from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model.spec import settings_of
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
@@ -45,7 +44,6 @@ from meshd.system.http.route import Route
 from meshd.system.process.ondemand import Deferred, on_demand
 
 if TYPE_CHECKING:
-    from meshd.features.clients.context import ClientContext
     from meshd.features.policy.explain.kubeservices import Call
 
 
@@ -56,17 +54,10 @@ async def _routes() -> Sequence[Route]:
     return ROUTES
 
 
-@on_demand
-async def _apply_routes() -> Sequence[Route]:
-    from meshd.features.policy.apply.routes import ROUTES
-
-    return ROUTES
-
-
 class PolicyFeature(Feature):
     """Stores isolations and rules, and enforces them for this host's endpoints."""
 
-    routes = (Deferred(("/v1/policy",), _routes), Deferred(("/v1/apply", "/v1/export"), _apply_routes))
+    routes = (Deferred(("/v1/policy",), _routes),)
 
     def __init__(
         self,
@@ -76,8 +67,6 @@ class PolicyFeature(Feature):
         static_names: StaticNames,
         adoption: Adoption,
         service_ctx: ServiceContext,
-        declarations: Declarations,
-        clients: LazyPart["ClientContext"],
         other: OtherPolicy,
     ) -> None:
         self.other = other
@@ -94,16 +83,6 @@ class PolicyFeature(Feature):
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
         self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
-        self.apply_ctx = ApplyContext(
-            cluster,
-            cluster_lock,
-            self.editor,
-            self.policy_ctx,
-            service_ctx,
-            declarations,
-            static_names,
-            clients,
-        )
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
 
@@ -137,6 +116,13 @@ class PolicyFeature(Feature):
             ("kind",),
         ),
     )
+
+    @on_demand
+    async def manifest(self, run: Run) -> Section:
+        """Return the section for the policy in `apply` and `export`."""
+        from meshd.features.policy.manifest.section import PolicySection
+
+        return PolicySection(run, self.policy_ctx, self.editor)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the records, and keep the policy's nftables tables current."""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.addresses.context import AddressContext
+from meshd.features.apply.section import Run, Section
 from meshd.features.base import Feature, Metric
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.propagation import Propagation
@@ -101,6 +102,13 @@ class ServicesFeature(Feature):
             ("network", "service", "state"),
         ),
     )
+
+    @on_demand
+    async def manifest(self, run: Run) -> Section:
+        """Return the section for services in `apply` and `export`."""
+        from meshd.features.services.manifest import ServiceSection
+
+        return ServiceSection(run, self.ctx, self.declarations)
 
     def hooks(self) -> Iterator[Hooks]:
         """Keep the kernel's balancing rules current, and follow the backends' readiness."""

@@ -180,7 +180,7 @@ class DataPlane:
             if winners and {*services[claim.service].lan_addresses} & {
                 *services[winners[0].service].lan_addresses
             }:
-                self._shared_since[claim] = shared_since.get(claim, now)  # see policy/apply/handover.py
+                self._shared_since[claim] = shared_since.get(claim, now)  # see services/manifest.py
                 if now < self._shared_since[claim] + HANDED_OVER_S:
                     continue
             closed = publishing.closed[claim]

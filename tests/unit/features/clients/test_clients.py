@@ -16,10 +16,10 @@ from meshd.features.endpoints.detach import detach, release_other_boots
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
-from meshd.features.policy.apply import routes as apply
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Key, Kind
+from tests.support.applying import apply, export
 from tests.support.world import World, attach
 
 KEY, OTHER_KEY = (base64.b64encode(public_key(bytes([n]) * 32)).decode() for n in (8, 16))
@@ -53,11 +53,10 @@ class Site:
         return (await add(self.ctx, ClientRequest(network, name, key, **more)))[0]
 
     async def apply(self, text, host=None, **flags):
-        request = apply.ApplyRequest(text.encode(), **flags)
-        return await apply._apply_file((host or self.one).features.policy.apply_ctx, None, request)
+        return await apply(host or self.one, text, **flags)
 
     async def export(self):
-        return await apply._export_file(self.two.features.policy.apply_ctx, None)
+        return await export(self.two)
 
     async def reboot(self):
         """Release the first host's endpoints, as its daemon does after a reboot."""

@@ -10,14 +10,12 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError
 from meshd.features.lanaddress import reporter
 from meshd.features.networks import networks
-from meshd.features.policy.apply import document, survey
-from meshd.features.policy.apply.execute import execute
-from meshd.features.policy.apply.export import export
 from meshd.features.services import manage, routes
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Rank
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
+from tests.support.applying import apply, export
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 
@@ -105,9 +103,8 @@ async def drain(host):
     return await host.hooks.hand_over(leaving=False)
 
 
-async def apply(host, text):
-    ctx = host.features.policy.apply_ctx
-    await execute(ctx, await survey.make_plan(ctx, document.parse("mesh.toml", text.encode()), prune=True))
+async def prune(host, text):
+    await apply(host, text, prune=True)
 
 
 @pytest.mark.parametrize(
@@ -150,7 +147,7 @@ async def test_an_address_that_a_machine_answers_for_is_refused_by_create_and_by
         await create(world.hosts[0])
     text = f'[network.blue.service.web]\nports = ["80"]\npublish = ["80"]\nlan_addresses = ["{ADDRESS}"]'
     with pytest.raises(Conflict, match="ee:ee:ee:ee:ee:ee"):
-        await apply(world.hosts[0], text)
+        await prune(world.hosts[0], text)
     assert not world.hosts[0].features.services.service_table
 
 
@@ -286,8 +283,8 @@ async def test_an_address_stays_while_any_service_has_it_and_while_apply_moves_i
     await holders(world)
     await create(one, "shop", published=("81:80",))
     await manage.remove(one.features.services.ctx, "web")
-    text = export(survey.current_networks(one.features.policy.apply_ctx), {})
-    await apply(one, text.replace("service.shop", "service.web"))
+    text = (await export(one)).toml
+    await prune(one, text.replace("service.shop", "service.web"))
     assert (await holders(world, 30), one.kernel.lan_addresses.deletions) == ([one], 0)
     await manage.update(one.features.services.ctx, "web", ServiceUpdate(lan_addresses=()))
     assert await holders(world) == []
@@ -305,7 +302,7 @@ async def test_apply_keeps_the_ports_of_a_moving_address_open_unless_the_policy_
     table = one.features.services.service_table
     await create(one)
     table.listeners.append(lambda _: seen.append(any(each.published for each in table.values())))
-    await apply(
+    await prune(
         one,
         f'{more}[network.blue.service.shop]\nports = ["80"]\npublish = ["80"]\nlan_addresses = ["{ADDRESS}"]',
     )
@@ -329,10 +326,10 @@ async def test_apply_keeps_the_ports_of_an_address_that_stays_with_its_service(w
     one, seen = world.hosts[0], []
     table = one.features.services.service_table
     await create(one)
-    text = export(survey.current_networks(one.features.policy.apply_ctx), {})
+    text = (await export(one)).toml
     table.listeners.append(lambda _: seen.append([*table.values()]))
-    await apply(one, text.replace(*change))
-    assert export(survey.current_networks(one.features.policy.apply_ctx), {}) != text
+    await prune(one, text.replace(*change))
+    assert (await export(one)).toml != text
     assert all("80:80/tcp" in each.published and ADDRESS in each.lan_addresses for (each,) in seen)
 
 
@@ -346,11 +343,11 @@ async def test_apply_lets_two_services_swap_their_addresses(world, autojump_cloc
         )
         return "".join(section.format(*each) for each in addresses.items())
 
-    await apply(one, file(web=ADDRESS, shop=other))
+    await prune(one, file(web=ADDRESS, shop=other))
     table.listeners.append(
         lambda _: seen.append(len({port for each in table.values() for port in each.published}))
     )
-    await apply(one, file(web=other, shop=ADDRESS))
+    await prune(one, file(web=other, shop=ADDRESS))
     assert ({*seen}, {each.name: each.lan_addresses for each in table.values()}) == (
         {2},
         {"web": (other,), "shop": (ADDRESS,)},

@@ -10,12 +10,12 @@ from meshd.errors import Conflict
 from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import keep_if_in_use, remove_network
-from meshd.features.policy.apply import routes
 from meshd.features.policy.model import records
 from meshd.features.policy.twins import Merger
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Isolation, Kind
+from tests.support.applying import apply, export
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 
@@ -32,16 +32,6 @@ ports = ["80:8000"]
 [dns]
 "printer" = ["192.0.2.9"]
 """
-
-
-async def apply(host, text=FILE, **flags):
-    return await routes._apply_file(
-        host.features.policy.apply_ctx, None, routes.ApplyRequest(text.encode(), **flags)
-    )
-
-
-async def export(host):
-    return await routes._export_file(host.features.policy.apply_ctx, None)
 
 
 async def split(world, first=HIGH, second=LOW, **settings):
@@ -99,11 +89,11 @@ async def test_the_same_file_on_both_sides_gives_one_of_everything(autojump_cloc
     world = World(2)
     one, two = await split(world)
     for host in (one, two):
-        await apply(host)
+        await apply(host, FILE)
     await settle(world)
     for host in (one, two):
         assert ([*host.networks], contents(host, LOW)) == ([LOW], APPLIED)
-        again = await apply(host)
+        again = await apply(host, FILE)
         assert again.changes == []
         assert (await export(host)).warnings == []
 
@@ -113,7 +103,7 @@ async def test_the_keeper_gets_the_policy_services_and_labels_of_the_empty_twin(
     one, two = await split(world)
     await run(one)
     await one.features.policy.editor.allow("shop", "app", "db", ())
-    await apply(two)
+    await apply(two, FILE)
     await settle(world)
     for host in (one, two):
         assert contents(host, HIGH) == (["*"], ["app db", "app web"], APPLIED[2])
@@ -124,7 +114,7 @@ async def test_a_merge_never_allows_more_than_in_the_end(autojump_clock):
     world = World(2)
     one, two = await split(world)
     await run(one)
-    await apply(two)
+    await apply(two, FILE)
     seen = []
     one.features.policy.policies.listeners.append(lambda _: seen.append(contents(one, HIGH)))
     await settle(world)
@@ -137,7 +127,7 @@ async def test_what_is_removed_after_a_merge_stays_removed(autojump_clock):
     world = World(2)
     one, two = await split(world)
     await run(one)
-    await apply(two)
+    await apply(two, FILE)
     await settle(world)
     await apply(one, "version = 1\n[network.shop]", prune=True)
     for host in (one, two):  # as after a restart
@@ -311,7 +301,7 @@ async def test_a_twin_that_gets_an_endpoint_during_the_merge_is_restored_whole(a
     world = World(2)
     one, two = await split(world, LOW, HIGH)
     await run(one)
-    await apply(two)
+    await apply(two, FILE)
     world.heal()
     world.gossip, before = False, two.store.get(Kind.NETWORK, HIGH)
     await run(two, HIGH.hex())
@@ -340,7 +330,7 @@ async def test_a_recreated_network_inherits_nothing_from_the_removed_one(autojum
     world = World(2)
     one, two = world.hosts
     await create_network(one, NetworkRequest("shop"), network_id=HIGH)
-    await apply(one)
+    await apply(one, FILE)
     for source, other, new in ((one, two, LOW), (two, one, b"\x02" * 16)):
         world.gossip = False
         await remove_network(source, "shop")

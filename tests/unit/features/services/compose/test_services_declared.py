@@ -16,9 +16,6 @@ from meshd.features.dns import message
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import ensure_default_bridge
-from meshd.features.policy.apply import document, survey
-from meshd.features.policy.apply.execute import execute
-from meshd.features.policy.apply.export import export
 from meshd.features.services import manage
 from meshd.features.services.compose.declared import NOT_APPLIED
 from meshd.features.services.compose.projects import SHARED_NAME
@@ -29,6 +26,7 @@ from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker.describe import Describer
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.system.kernel.host.lanaddresses import Survey
+from tests.support.applying import apply, export
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 from tests.unit.features.diagnose.asking import ends
@@ -120,11 +118,7 @@ class Site:
         return (host or self.three).alarms.get(kind.code, "")
 
     async def prune(self, text="[network.front]\n"):
-        plan = await survey.make_plan(
-            self.three.features.policy.apply_ctx, document.parse("mesh.toml", text.encode()), prune=True
-        )
-        await execute(self.three.features.policy.apply_ctx, plan)
-        return plan.differences()
+        return (await apply(self.three, text, prune=True)).changes
 
 
 @pytest.fixture
@@ -389,13 +383,11 @@ async def test_prune_spares_a_declared_service_of_the_built_in_network(site):
 
 async def test_export_leaves_a_service_to_its_label_unless_it_was_changed_by_hand(site):
     web = await site.up(site.one, PUBLIC)
-    saved = export(survey.current_networks(site.three.features.policy.apply_ctx), {})
+    saved = (await export(site.three)).toml
     await site.recreate(web, "80")
     assert await site.prune(saved) == []
     await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(affinity=True))
-    assert "[network.front.service.web]" in export(
-        survey.current_networks(site.three.features.policy.apply_ctx), {}
-    )
+    assert "[network.front.service.web]" in (await export(site.three)).toml
 
 
 async def names_for(site, *projects):

@@ -10,7 +10,7 @@ from typing import Any
 from meshd import text as texts
 from meshd import toml
 from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavailable
-from meshd.features.policy.apply.lines import Place, dotted, line_of, lines_of
+from meshd.features.apply.lines import Place, dotted, line_of, lines_of
 
 UNCHANGED = "; nothing was changed"
 # For the keys whose values are lists or tables in the files of Compose and Kubernetes.
@@ -135,6 +135,11 @@ class Table:
     def table(self, key: str) -> "Table":
         """Return the nested TOML table under ``key``, or an empty table if the key is absent."""
         return Table(self.source, (*self.place, key), self.values.get(key, {}))
+
+    def named(self, key: str) -> Iterator[tuple[str, "Table"]]:
+        """Yield the name and the table for each [key.NAME]."""
+        parent = self.table(key)
+        return ((name, parent.table(name)) for name in parent.values)
 
     def tables(self, key: str) -> list["Table"]:
         """Return the array of TOML tables under ``key``. A single table counts as an array of one."""

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.features.policy.apply.lines import dotted, key, line_of, lines_of, quoted
+from meshd.features.apply.lines import dotted, key, line_of, lines_of, quoted
 
 TEXT = """\
 # [a] comment = "with tokens"

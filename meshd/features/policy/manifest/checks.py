@@ -1,18 +1,19 @@
 """Runs a file's tests on the future policy, and warns about selectors that match nothing. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Sequence, Set
 from typing import NamedTuple
 
 import msgspec
 
 from meshd.errors import Conflict
-from meshd.features.policy.apply.document import Document, Expectation
-from meshd.features.policy.apply.plan import Target
-from meshd.features.policy.apply.tables import UNCHANGED, Source
+from meshd.features.apply.tables import UNCHANGED, Source
 from meshd.features.policy.explain.examine import PolicySnapshot, explain, unmatched_note
+from meshd.features.policy.manifest.document import Expectation, Wanted
 from meshd.features.policy.model import spelling
+from meshd.features.policy.model.order import State
 from meshd.features.policy.model.selectors import Selector
 from meshd.features.policy.model.unmatched import advice, has_containers, keyword_note, no_match, unmatched
+from meshd.features.services.manifest import ServiceChange
 from meshd.model import text_first
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed
@@ -27,20 +28,24 @@ class Checked(NamedTuple):
 
 
 def check(
-    document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes], hosts: Set[bytes]
+    source: Source,
+    networks: Sequence[tuple[Wanted, ServiceChange, State]],
+    resolvers: Sequence[bytes],
+    hosts: Set[bytes],
 ) -> Checked:
     """Run the file's tests, and look for selectors that match nothing. Raises Conflict if a test fails.
 
     A test fails if one of its selectors matches no endpoint. But a new network has no endpoints at all, and
     its file must still apply. There, such a test can fail on its verdict, but never counts as passed.
     """
-    source, failures, warnings, passed = document.source, [], [], 0
-    for name, section in document.networks.items():
-        present, services, policy = targets[name][:3]
-        in_tests = (end for test in section.tests for end in test.ends())
-        missing = set(unmatched([*section.selectors, *in_tests], present.endpoints, policy.services))
-        in_use = has_containers(present.endpoints)
-        unused = {each: place for each, place in section.selectors.items() if each in missing}
+    failures, warnings, passed = [], [], 0
+    for wanted, change, policy in networks:
+        target, services = change.target, change.after
+        name, endpoints = target.network.name, target.remaining_endpoints()
+        in_tests = (end for test in wanted.tests for end in test.ends())
+        missing = set(unmatched([*wanted.selectors, *in_tests], endpoints, policy.services))
+        in_use = has_containers(endpoints)
+        unused = {each: place for each, place in wanted.selectors.items() if each in missing}
         if in_use:
             warnings += [
                 f"{source.where(unused[each])}: {no_match(name, [each])}{advice(each)}"
@@ -51,17 +56,15 @@ def check(
         elif unused:
             listed = text_first([*map(str, unused)], NAMED)
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
-        for rule in (msgspec.structs.replace(each, network=present.id) for each in section.rules):
+        for rule in (msgspec.structs.replace(each, network=target.id) for each in wanted.rules):
             warnings += spelling.keyword_warning(rule, spelling.existing(rule, policy.rules, services))
-        warnings += keyword_note(section.selectors, present.endpoints, services)
-        if not section.tests:
+        warnings += keyword_note(wanted.selectors, endpoints, services)
+        if not wanted.tests:
             continue
         published = {service: settings.published for service, settings in services.items()}
-        scene = PolicySnapshot(
-            present.network, policy.policy(), present.endpoints, resolvers, published, hosts
-        )
+        scene = PolicySnapshot(target.network, policy.policy(), endpoints, resolvers, published, hosts)
         unproven = 0
-        for test in section.tests:
+        for test in wanted.tests:
             absent = [] if test.future else [end for end in test.ends() if end in missing]
             if failure := next(_failures(source, scene, test, absent if in_use else []), ""):
                 failures.append((test.place, failure))
@@ -76,7 +79,7 @@ def check(
             )
     if failures:
         first, *others = (f"{source.where(place)}: {text}" for place, text in failures[:SHOWN])
-        count = sum(len(section.tests) for section in document.networks.values())
+        count = sum(len(wanted.tests) for wanted, _, _ in networks)
         what = f"{first}; {len(failures)} of {_tests(count)} failed{UNCHANGED}"
         raise Conflict(what, "these failed too:" if others else "", code="test-failed", lines=others)
     return Checked(passed, warnings)

@@ -1,0 +1,41 @@
+"""Connects `apply` and `export` to the daemon."""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+
+from meshd.features.apply.section import Rollout, Run, Section
+from meshd.features.base import Feature
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.apply.routes import ROUTES
+
+    return ROUTES
+
+
+class ApplyFeature(Feature):
+    """Compares the cluster with a file, and writes it as one."""
+
+    routes = (Deferred(("/v1/apply", "/v1/export"), _routes),)
+
+    def __init__(
+        self,
+        cluster_lock: ClusterLock,
+        edit_lock: trio.Lock,
+        new_rollout: Callable[[], Rollout],
+        sections: Sequence[Callable[[Run], Awaitable[Section]]],
+    ) -> None:
+        self.cluster_lock, self.edit_lock = cluster_lock, edit_lock
+        self._new_rollout, self._sections = new_rollout, sections
+
+    async def new_run(self, prune: bool) -> Run:
+        """Create a run with a new section from each feature."""
+        run = Run(self._new_rollout(), prune=prune)
+        for create in self._sections:
+            run.sections.append(await create(run))
+        return run

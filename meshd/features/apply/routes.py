@@ -1,0 +1,152 @@
+"""The API's routes for `meshctl apply` and `meshctl export`, which run the features' sections."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from typing import Annotated
+
+import msgspec
+import trio
+
+from meshd.config import APPLY_FILE_MAX_BYTES
+from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
+from meshd.features.apply import tables
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Difference, Run, Stage
+from meshd.features.apply.tables import UNCHANGED, Table
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.http.route import Call, Route
+
+FORMAT = 1
+WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
+ATTEMPTS = 8
+_TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
+
+NewRun = Callable[[bool], Awaitable[Run]]  # the argument is ``prune``
+
+
+class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A TOML file, in base64. ``name`` is what error messages call it."""
+
+    content: bytes
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "mesh.toml"
+    dry_run: bool = False
+    prune: bool = False
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """The changes that were made, or with ``dry_run`` would be. ``tests`` counts the tests that passed."""
+
+    changes: list[Difference]
+    tests: int
+    dry_run: bool
+    warnings: list[str]
+
+
+class Exported(msgspec.Struct, frozen=True):
+    """The text of a file for POST /v1/apply. ``warnings`` name exceeded limits and omitted objects."""
+
+    toml: str
+    warnings: list[str] = []
+
+
+async def _apply_file(
+    new_run: NewRun, cluster_lock: ClusterLock, edit_lock: trio.Lock, call: Call, body: ApplyRequest
+) -> Applied:
+    """Make the networks, services, clients, DNS records and policy match a file."""
+    run = await new_run(body.prune)
+    top = await trio.to_thread.run_sync(_read, run, body)
+    async with nullcontext() if body.dry_run else cluster_lock.held("apply", WAIT_S), edit_lock:
+        await _plan(run, top)
+        warnings = [*run.warnings]
+        if not body.dry_run:
+            warnings += await _execute_with_retry(new_run, run, body)
+    if not top.values:
+        warnings.append(f"{body.name} is empty")
+    return Applied(run.differences(), run.tests_passed, body.dry_run, warnings + _omissions(run))
+
+
+def _read(run: Run, body: ApplyRequest) -> Table:
+    """Have the sections parse a file, and return its top-level table. Raises BadRequest."""
+    if len(body.content) > APPLY_FILE_MAX_BYTES:
+        raise BadRequest(f"{body.name} {_TOO_LARGE}{UNCHANGED}")
+    top = tables.read(body.name, body.content)
+    if top.text("version", str(FORMAT)) != str(FORMAT):
+        raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
+    top.check_keys("version", *run.keys_under(""))
+    for section in run.sections:
+        section.read(top)
+    return top
+
+
+async def _plan(run: Run, top: Table) -> None:
+    """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
+    if run.prune and not top.values:
+        what = f"{top.source.name}: the file is empty, so --prune would remove everything{UNCHANGED}"
+        raise Conflict(what, f"to do that, write: version = {FORMAT}")
+    for section in run.sections:
+        await section.fetch()
+    for section in run.sections:
+        section.load()
+    for section in run.sections:
+        await section.compare(top.source)
+    for section in run.sections:
+        await section.check(top.source)
+
+
+async def _execute_with_retry(new_run: NewRun, run: Run, body: ApplyRequest) -> list[str]:
+    """Make the changes, and plan again if a concurrent command got in their way. Return warnings."""
+    attempts = 0
+    while changes := run.differences():
+        try:
+            return await _execute(run)
+        except (Conflict, NotFound) as error:
+            attempts += 1
+            try:
+                run = await new_run(body.prune)
+                await _plan(run, await trio.to_thread.run_sync(_read, run, body))
+            except MeshdError:
+                raise error from None  # only this error says that the file was applied in part
+            if attempts == ATTEMPTS or run.differences() == changes:
+                raise
+    return []
+
+
+async def _execute(run: Run) -> list[str]:
+    """Make the changes, and return their warnings. If it raises MeshdError, some may have been made."""
+    run.warnings.clear()
+    steps = [section.steps() for section in run.sections]
+    try:
+        for step in (each[stage] for stage in Stage for each in steps if stage in each):
+            await step()
+    except MeshdError as error:
+        error.what = f"{error.cause}; the file may have been applied in part"
+        again = "apply the file again to finish; --dry-run shows what is left"
+        error.hint = f"{error.hint}; then {again}" if error.hint else again
+        raise
+    return [*dict.fromkeys(run.warnings), *run.rollout.warnings()]
+
+
+async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: Call) -> Exported:
+    """Write the networks, services, clients, DNS records and policy as a file."""
+    run, output = await new_run(False), Output()
+    for section in run.sections:
+        await section.fetch()
+    async with edit_lock:  # a running `apply` has temporary rules: don't export them
+        for section in run.sections:
+            section.load()
+    for section in run.sections:
+        await trio.to_thread.run_sync(section.export, output)
+    text = "\n\n".join([f"version = {FORMAT}", *output.blocks()]) + "\n"
+    if len(text.encode()) > APPLY_FILE_MAX_BYTES:
+        run.warnings.insert(0, f"the file {_TOO_LARGE}, which is the most that apply reads")
+    return Exported(text, run.warnings + _omissions(run))
+
+
+def _omissions(run: Run) -> list[str]:
+    return [text for section in run.sections for text in section.omissions()]
+
+
+ROUTES = (
+    Route("POST", "/v1/apply", _apply_file, "apply"),
+    Route("GET", "/v1/export", _export_file),
+)

@@ -1,0 +1,175 @@
+"""WireGuard clients in `apply` and `export`.
+
+Any host can remove a client, but only the client's own host can add it. A client is never changed, because
+that would need a new WireGuard file on the laptop.
+"""
+
+import base64
+from typing import NamedTuple
+
+import msgspec
+
+from meshd import shell
+from meshd.core.state import labels
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.features.apply.lines import Place
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Run, Section, Stage, Steps
+from meshd.features.apply.tables import Source, Table
+from meshd.features.clients import add, listing, removal
+from meshd.features.clients.add import ClientRequest
+from meshd.features.clients.context import ClientContext
+from meshd.features.clients.listing import ClientShape
+from meshd.features.endpoints.request import EndpointName
+from meshd.features.networks.manifest import NetworkSection
+
+
+class WantedClient(NamedTuple):
+    """The options of one `meshctl client add`, and the name of the host on which it runs."""
+
+    place: Place
+    host: str
+    request: ClientRequest
+
+
+class ClientSection(Section):
+    """The tables [network.NAME.client.NAME]."""
+
+    parent = "network"
+    keys = ("client",)
+
+    def __init__(self, run: Run, ctx: ClientContext) -> None:
+        self._run, self._ctx, self._networks = run, ctx, run.section(NetworkSection)
+        self._wanted: dict[tuple[str, str], WantedClient] = {}  # by network and lower-case name
+        self._needs_list = True  # listing the clients takes a query to each of their hosts
+        self._add: list[WantedClient] = []
+        self._remove: list[ClientShape] = []
+
+    def read(self, top: Table) -> None:
+        for network, parent in top.named("network"):
+            for name, table in parent.named("client"):
+                client = _read(network, name, table)
+                if self._wanted.setdefault((network, name.lower()), client) is not client:
+                    raise table.error(
+                        f"client {name} appears twice, because case does not matter in its name"
+                    )
+        self._needs_list = bool(self._wanted) or self._run.prune
+
+    async def fetch(self) -> None:
+        self._present = await listing.list_all(self._ctx) if self._needs_list else []
+
+    def load(self) -> None:
+        self._targets = dict(self._networks.targets)  # by their present names, which the file may restore
+
+    async def compare(self, source: Source) -> None:
+        cluster, run = self._ctx.cluster, self._run
+        for shape in self._present:
+            if client := self._wanted.get(_key(shape)):
+                with source.at(*client.place):
+                    run.warnings += _check_same(client, shape)
+            elif run.prune and shape.state == "unknown":
+                with source.at():
+                    what = f"--prune cannot remove client {shape.network}/{shape.name}: {shape.problem}"
+                    hint = f"try again when meshd answers on {shape.host}; if that host is permanently off"
+                    raise Unavailable(what, f"{hint}: {shell.forget(shape.host)}")
+            elif run.prune:
+                self._remove.append(shape)
+        hosts = {cluster.host_name(host) for host in cluster.members.keys() - cluster.gone()}
+        for key in sorted(self._wanted.keys() - map(_key, self._present)):
+            place, host, request = client = self._wanted[key]
+            if host == cluster.host_name(cluster.me):
+                self._add.append(client)
+                run.report("add", "client", f"{request.network}/{request.name}")
+            else:
+                advice = (
+                    f"apply the file on {host}" if host in hosts else f"the cluster has no host {host[:80]!r}"
+                )
+                run.warnings.append(f"{source.where(place)}: only a client's own host can add it; {advice}")
+        for shape in self._remove:
+            run.report("remove", "client", f"{shape.network}/{shape.name}", f"on {shape.host}")
+            if target := self._targets.get(shape.network):
+                for id_, endpoint in target.endpoints.items():
+                    if (endpoint.ifname, endpoint.name) == (CLIENT_IFNAME, shape.name):
+                        target.departing.add(id_)
+
+    async def check(self, source: Source) -> None:
+        """The new clients' networks, names and ports must be usable."""
+        cluster = self._ctx.cluster
+        here = cluster.host_name(cluster.me)
+        freed, taken = {each.port for each in self._remove if each.host == here}, set[int]()
+        for place, _, request in self._add:
+            target = self._networks.targets[request.network]
+            with source.at(*place):
+                add.check_network(target.network)
+                add.check_name(cluster, request.network, request.name, target.remaining_endpoints())
+                if request.port is None:
+                    continue
+                if request.port in taken:
+                    raise BadRequest(f"two clients of {here} have the port {request.port}")
+                taken.add(request.port)
+                if request.port not in freed:
+                    await add.choose_port(self._ctx, request.port)
+
+    def steps(self) -> Steps:
+        return {Stage.DISCONNECT: self._disconnect, Stage.CONNECT: self._connect}
+
+    async def _disconnect(self) -> None:
+        for network, name in dict.fromkeys(map(_key, self._remove)):
+            await removal.remove(self._ctx, network, name)
+
+    async def _connect(self) -> None:
+        for _, _, each in sorted(self._add, key=lambda each: each.request.port is None):  # fixed ports first
+            settings, _ = await add.add(self._ctx, each)
+            command = shell.meshctl("client", "add", each.network, each.name, "--public-key", each.public_key)
+            note = f"client {each.name} needs a new WireGuard file; to print it, run: {command}"
+            self._run.warnings += [*settings.warnings, note]
+
+    def export(self, output: Output) -> None:
+        networks = self._networks.exported()
+        for each in self._present:
+            if each.state == "unknown":
+                self._run.warnings.append(f"the file lacks client {each.network}/{each.name}: {each.problem}")
+            elif each.network in networks:
+                pairs = dict(sorted(each.labels.items()))
+                output.assign(
+                    ("network", each.network, "client", each.name),
+                    {"host": each.host, "public_key": each.public_key, "port": each.port, "labels": pairs},
+                )
+
+
+def _key(shape: ClientShape) -> tuple[str, str]:
+    return shape.network, shape.name.lower()
+
+
+def _read(network: str, name: str, table: Table) -> WantedClient:
+    table.check_keys("host", "public_key", "port", "labels", required=("host", "public_key"))
+    text, pairs, port = table.text("public_key"), table.pairs("labels"), table.number("port", 65535)
+    with table.source.at(*table.place):
+        key = base64.b64encode(add.parse_key(text)).decode()
+        labels.from_mapping(pairs)
+    try:
+        checked = msgspec.convert(name, EndpointName)
+    except msgspec.ValidationError:
+        hint = "use up to 63 letters, digits, '_', '.' and '-', starting with a letter or digit"
+        raise table.error("invalid name", hint) from None
+    return WantedClient(table.place, table.text("host"), ClientRequest(network, checked, key, port, pairs))
+
+
+def _check_same(client: WantedClient, shape: ClientShape) -> list[str]:
+    """Raise Conflict unless a client has the file's settings. Return a warning if they are not known."""
+    request = client.request
+    same = {"host": client.host == shape.host, "labels": request.labels == shape.labels}
+    if shape.state != "unknown":
+        same |= {
+            "public_key": request.public_key == shape.public_key,
+            "port": request.port in (None, shape.port),
+        }
+    if differing := [key for key in same if not same[key]]:
+        raise Conflict(
+            f"client {shape.name} exists with other settings: {', '.join(differing)}",
+            "copy them from meshctl export, or first run: "
+            + shell.meshctl("client", "rm", shape.network, shape.name),
+        )
+    unknown = f"the key and port of client {shape.network}/{shape.name} were not compared: {shape.problem}"
+    return [unknown] if shape.state == "unknown" else []

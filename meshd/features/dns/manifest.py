@@ -1,0 +1,62 @@
+"""Static DNS names in `apply` and `export`."""
+
+from collections.abc import Iterator
+
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Run, Section, Stage, Steps
+from meshd.features.apply.tables import Source, Table
+from meshd.features.dns import records
+from meshd.features.dns.records import RecordRequest, StaticNames, read_address, read_name
+from meshd.model import text_ip
+from meshd.system.agent.cluster import Cluster
+
+
+class DnsSection(Section):
+    """The table [dns]. A name in the file gets exactly the file's addresses, also without --prune."""
+
+    keys = ("dns",)
+
+    def __init__(self, run: Run, cluster: Cluster, static_names: StaticNames) -> None:
+        self._run, self._cluster, self._static_names = run, cluster, static_names
+
+    def read(self, top: Table) -> None:
+        self._wanted = set(_read(top.table("dns"), ""))
+
+    def load(self) -> None:
+        self._present = dict(self._static_names)
+
+    async def compare(self, source: Source) -> None:
+        names = {name for name, _ in self._wanted}
+        present = {(name, ip) for name, ips in self._present.items() for ip in ips}
+        self._add = sorted(self._wanted - present)
+        self._remove = sorted(each for each in present - self._wanted if self._run.prune or each[0] in names)
+        for name, ip in self._add:
+            self._run.report("add", "dns", name, text_ip(ip))
+        for name, ip in self._remove:
+            self._run.report("remove", "dns", name, text_ip(ip))
+
+    def steps(self) -> Steps:
+        return {Stage.PUBLISH: self._write}
+
+    async def _write(self) -> None:
+        for name, ip in self._add:
+            await records.add(self._cluster, RecordRequest(name, text_ip(ip)))
+        for name, ip in self._remove:
+            await records.remove(self._cluster, name, text_ip(ip))
+
+    def export(self, output: Output) -> None:
+        for name, ips in sorted(self._present.items()):
+            output.assign(("dns",), {name: sorted(map(text_ip, ips))})
+
+
+def _read(table: Table, prefix: str) -> Iterator[tuple[str, bytes]]:
+    for key, value in table.values.items():
+        if isinstance(value, dict) and value:  # TOML reads printer.lan without quotes as nested tables
+            yield from _read(table.table(key), f"{prefix}{key}.")
+            continue
+        addresses = table.texts(key)
+        if not addresses:
+            raise table.error("the name has no address", "add one, or delete the name", key)
+        with table.source.at(*table.place, key):
+            found = [(read_name(prefix + key), read_address(address)) for address in addresses]
+        yield from found

@@ -1,0 +1,263 @@
+"""Networks in `apply` and `export`. The sections for a network's contents build on ``NetworkSection``."""
+
+import ipaddress
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+
+from meshd import config
+from meshd.core.plan import recovered
+from meshd.core.state.addresses.layout import parse_address
+from meshd.core.state.networks.added_subnets import plan_addition
+from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
+from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_addable, check_labels
+from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
+from meshd.errors import Conflict
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Run, Section, Stage, Steps
+from meshd.features.apply.tables import Source, Table
+from meshd.features.networks import adopted, networks, removal
+from meshd.features.networks.ensure import create_once
+from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.update import NetworkUpdate, reachable_subnet_adder, update_network
+from meshd.model import Endpoint, EndpointId, Network, NetworkId, Subnet, text_first
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.tables import Tables
+
+# Network options that are written as a separate TOML key, just as each has a separate command-line flag.
+SWITCHES = ("encrypted", "kubernetes")
+KEYS = (
+    "driver", "subnets", "gateways", "ip_range", "exclude", "ipv6", "internal", "host_access", "broadcast",
+    *SWITCHES, "mtu", "vni", "parent", "mode", "options", "labels",
+)  # fmt: skip
+
+
+@dataclass
+class Target:
+    """One network, and what `apply` does with it."""
+
+    id: NetworkId
+    network: Network  # as it is now or, if it is new, as it will be right after its creation
+    endpoints: dict[EndpointId, Endpoint] = field(default_factory=dict)
+    departing: set[EndpointId] = field(default_factory=set)  # the endpoints that other sections remove
+    prune: bool = False  # contents that the file does not have are to be removed
+    new: bool = False
+    restore: bool = False  # an adopted network gets its name back; ``network`` already has that name
+    updates: Sequence[NetworkUpdate] = ()
+    remove: bool = False  # removing a network also removes its contents
+
+    def remaining_endpoints(self) -> list[Endpoint]:
+        """Return the endpoints that the network has after the changes."""
+        return [each for id_, each in self.endpoints.items() if id_ not in self.departing]
+
+
+class NetworkSection(Section):
+    """The tables [network.NAME]. If networks share a name, it covers only the one that the name means."""
+
+    keys = ("network",)
+
+    def __init__(self, run: Run, cluster: Cluster, grants: GrantRequests, cluster_lock: ClusterLock) -> None:
+        self._run, self._cluster, self._grants, self._cluster_lock = run, cluster, grants, cluster_lock
+        self._wanted: dict[str, NetworkRequest] = {}
+        self.targets: dict[str, Target] = {}  # all networks by name; ``compare`` adds the new ones
+
+    def read(self, top: Table) -> None:
+        for name, table in top.named("network"):
+            table.check_keys(*KEYS, *self._run.keys_under("network"))
+            self._wanted[name] = _read(name, table)
+
+    def load(self) -> None:
+        cluster = self._cluster
+        for id_, network in cluster.networks.items():
+            if cluster.networks.named(network.name) == id_:
+                endpoints = {each: cluster.endpoints[each] for each in cluster.endpoints.on(id_)}
+                prune = self._run.prune and not network.removing
+                self.targets[network.name] = Target(id_, network, endpoints, prune=prune)
+
+    async def compare(self, source: Source) -> None:
+        cluster, targets = self._cluster, self.targets
+        for name, request in self._wanted.items():
+            with source.at("network", name):
+                self._find_adopted(request)
+        for name, target in targets.items():
+            target.remove = target.prune and name not in self._wanted and name not in BUILTIN_NAMES
+        leaving = {target.id for target in targets.values() if target.remove}
+        claims = Claims((id_, network) for id_, network in cluster.claims.items() if id_ not in leaving)
+        # Plan networks with explicit subnets first, so that automatic allocation cannot take those subnets.
+        for name, request in sorted(self._wanted.items(), key=lambda each: not each[1].subnets):
+            with source.at("network", name):
+                if name in targets:
+                    target = targets.pop(name)
+                    target.updates = _updates(target.network, request, prune=target.prune)
+                else:
+                    id_ = networks.fresh_id(cluster, cluster.entropy)
+                    claims[id_] = network = await networks.plan_settings(cluster, request, id_, claims)
+                    target = Target(id_, network, new=True)
+            targets[name] = target  # networks are changed in the order in which they were planned
+            with source.at("network", name, "subnets"):
+                _claim_added(cluster, target, claims)
+            self._report(name, target)
+
+    def _find_adopted(self, request: NetworkRequest) -> None:
+        """If a network that has lost its name has the request's subnets, list it under the request's name."""
+        item = None if request.name in self.targets else adopted.find_nameless(self._cluster, request)
+        if item and (former := networks.facts(item).name) in self.targets.keys() - self._wanted.keys():
+            target = self.targets[request.name] = self.targets.pop(former)
+            fields = adopted.lost_fields(self._cluster, item, request)
+            target.network, target.restore = msgspec.structs.replace(networks.facts(item), **fields), True
+
+    def _report(self, name: str, target: Target) -> None:
+        if target.new:
+            detail = " ".join((target.network.driver, *self._wanted[name].subnets))
+            self._run.report("add", "network", name, detail, group=name)
+        if target.restore:
+            self._run.report("change", "network", name, f"name (was {recovered.name(target.id)})", group=name)
+        for update in target.updates:
+            words = [f"add subnet {subnet}" for subnet in update.add_subnets]
+            words += (f"label {key}={value}" for key, value in update.labels.items())
+            words += (f"remove label {key}" for key in update.remove_labels)
+            self._run.report("change", "network", name, "; ".join(words), group=name)
+
+    async def check(self, source: Source) -> None:
+        for name, target in self.targets.items():
+            if target.remove:
+                with source.at():
+                    _check_unused(self._cluster, target)
+                self._run.report("remove", "network", name, group=name)  # listed after its contents
+
+    def steps(self) -> Steps:
+        return {Stage.REMOVE: self._remove, Stage.WRITE: self._write}
+
+    async def _remove(self) -> None:
+        for target in self.targets.values():
+            if target.remove:
+                await removal.remove_network(self._cluster, target.id.hex())
+
+    async def _write(self) -> None:
+        for name, target in self.targets.items():
+            if target.new:
+                # If the file names no subnets, use those that planning chose: the file's tests ran on them.
+                subnets = self._wanted[name].subnets or tuple(each.cidr for each in target.network.subnets)
+                request = msgspec.structs.replace(self._wanted[name], subnets=subnets)
+                await create_once(self._cluster, self._cluster_lock, request, target.id)
+            if target.restore:
+                await adopted.restore_name(self._cluster, self._wanted[name])
+            for update in target.updates:
+                await update_network(self._cluster, self._grants, target.id.hex(), update)
+
+    def exported(self) -> dict[str, Target]:
+        """Return the networks that an export has, sorted by name."""
+        return {name: each for name, each in sorted(self.targets.items()) if not each.network.removing}
+
+    def export(self, output: Output) -> None:
+        for name, target in self.exported().items():  # the settings of built-in networks differ between hosts
+            output.assign(("network", name), {} if name in BUILTIN_NAMES else _settings(target.network))
+
+
+def _read(name: str, table: Table) -> NetworkRequest:
+    return NetworkRequest(
+        name=name,
+        driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
+        subnets=table.texts("subnets"),
+        gateways=table.texts("gateways"),
+        ip_range=table.texts("ip_range"),
+        exclude=table.texts("exclude"),
+        ipv6=table.flag("ipv6"),
+        internal=table.flag("internal"),
+        mtu=table.number("mtu", 65535),
+        vni=table.number("vni", config.VNI_MAX),
+        options=table.pairs("options") | {key: "yes" for key in SWITCHES if table.flag(key)},
+        labels=table.pairs("labels"),
+        host_access=table.flag("host_access"),
+        broadcast=table.flag("broadcast"),
+        parent=table.text("parent") or None,
+        mode=table.text("mode") or None,
+    )
+
+
+def _settings(network: Network) -> dict[str, object]:
+    options, on_lan = user_options(network), network.driver in LAN_DRIVERS
+    # IPv4 first, as in a newly created network.
+    subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
+    return {
+        "driver": network.driver,
+        "subnets": [subnet.cidr for subnet in subnets],
+        "gateways": [subnet.gateway for subnet in subnets],
+        "ip_range": network.ip_range,
+        "exclude": network.exclude,
+        "internal": network.internal,
+        "host_access": network.host_access,
+        "broadcast": network.broadcast,
+        **{switch: options.pop(switch, None) is not None for switch in SWITCHES},
+        "mtu": network.mtu,
+        "vni": network.vni,
+        "parent": on_lan and parent_of(network),
+        "mode": on_lan and mode_of(network),
+        "options": dict(sorted(options.items())),
+        "labels": dict(sorted(network.labels.items())),
+    }
+
+
+def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[NetworkUpdate]:
+    """Return the updates that make a network match ``request``. Raises Conflict if no update can do so."""
+    if network.removing:
+        raise Conflict(f"network {network.name} is being removed", "wait until its last endpoint is detached")
+    there = {ipaddress.ip_network(subnet.cidr) for subnet in network.subnets}
+    asked = [*dict.fromkeys(parse_prefix(text, "subnet") for text in request.subnets)]
+    added = [prefix for prefix in asked if prefix not in there]
+    unlisted = {prefix.version for prefix in there.difference(asked)}
+    if any(prefix.version in unlisted for prefix in added):
+        added = []  # the file replaces a subnet, which is not allowed: Conflict is raised below
+    gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
+    of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
+    chosen = choose_gateways(added, of_added)
+    # The function ``differences`` ignores subnets that were added after a network's creation. So pass it a
+    # copy of the network in which every subnet, including those to be added now, looks like an original one.
+    subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
+    initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
+    if differing := differences(
+        msgspec.structs.replace(network, subnets=initial, labels=request.labels), request
+    ):
+        raise Conflict(
+            f"network {network.name} exists with other settings: {'; '.join(differing)}",
+            "only labels and added subnets can change: copy the settings from meshctl export",
+        )
+    updates = []
+    while added:  # an update takes one subnet of each family
+        some = [*{prefix.version: prefix for prefix in reversed(added)}.values()]
+        updates.append(NetworkUpdate(tuple(map(str, some)), tuple(str(chosen[prefix]) for prefix in some)))
+        added = [prefix for prefix in added if prefix not in some]
+    labels = {key: value for key, value in request.labels.items() if network.labels.get(key) != value}
+    dropped = tuple(sorted(network.labels.keys() - request.labels.keys())) if prune else ()
+    check_labels(request.labels if prune else network.labels | request.labels)
+    if labels or dropped:
+        updates.append(NetworkUpdate(labels=labels, remove_labels=dropped))
+    return updates
+
+
+def _claim_added(tables: Tables, target: Target, claims: Claims) -> None:
+    """Validate the subnets to be added to an existing network, and reserve them in ``claims``."""
+    id_ = target.id
+    for each in target.updates:
+        if prefixes := parse_subnets(each.add_subnets, "subnet"):
+            if claims[id_].driver != "bridge":
+                reachable_subnet_adder(tables, networks.by_id(tables, id_))
+            check_addable(claims[id_], prefixes, claims, tables.hosts, tables.me)
+            opened = plan_addition(id_, claims[id_], prefixes, each.gateways)
+            claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
+
+
+def _check_unused(tables: Tables, target: Target) -> None:
+    """Raise Conflict if a network that --prune would remove has endpoints."""
+    item = networks.by_id(tables, target.id)
+    blocking = removal.blocking_endpoints(tables, item, tables.endpoints.on(target.id))
+    if users := sorted(tables.endpoints[id_].name for id_ in blocking if id_ not in target.departing):
+        raise Conflict(
+            f"--prune would remove network {target.network.name}, which has endpoints: "
+            f"{text_first(users, 3)}",
+            "add the network to the file (see meshctl export), or detach its endpoints",
+        )

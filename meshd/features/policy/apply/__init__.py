@@ -1,1 +1,0 @@
-"""`meshctl apply` and `meshctl export`: networks, services, DNS records and policy as a file."""

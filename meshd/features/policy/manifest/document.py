@@ -1,0 +1,136 @@
+"""Parses the isolations, rules and tests of a network in the file that `meshctl apply` takes. No I/O."""
+
+from typing import NamedTuple
+
+from meshd.features.apply.lines import Place
+from meshd.features.apply.tables import Table
+from meshd.features.policy.model.requests import RULES_MAX, check_caller, check_counts, rule_of
+from meshd.features.policy.model.selectors import (
+    ALL_PORTS,
+    INTERNET,
+    Form,
+    Ports,
+    Selector,
+    parse_end,
+    parse_port,
+    parse_ports,
+    parse_selector,
+    with_exceptions,
+)
+from meshd.features.services.manifest import Services
+from meshd.model import Rule
+
+
+class Isolate(NamedTuple):
+    """The options of one `meshctl policy isolate`."""
+
+    place: Place
+    select: str
+    ingress: bool
+    egress: bool
+    audit: bool
+    reject: bool
+
+
+class Expectation(NamedTuple):
+    """A test in the file: a flow that the policy is expected to allow or to drop."""
+
+    place: Place
+    sources: tuple[Selector, ...]
+    destinations: tuple[Selector, ...]
+    ports: Ports
+    allow: bool  # True if every matching flow must be allowed, False if every one must be dropped
+    future: bool  # the selectors may stand for endpoints that are not running
+
+    def ends(self) -> tuple[Selector, ...]:
+        """Return the selectors of both ends, without duplicates."""
+        return tuple(dict.fromkeys(self.sources + self.destinations))
+
+
+class Wanted(NamedTuple):
+    """What the file says about one network's policy."""
+
+    isolate: list[Isolate]
+    rules: list[Rule]  # the allow rules, without their network's id
+    tests: list[Expectation]
+    selectors: dict[Selector, Place]  # where each selector of a service, isolation or rule first appears
+
+
+def read(name: str, table: Table, services: Services) -> Wanted:
+    """Parse the policy in a network's table, which also has ``services``. Raises BadRequest."""
+    isolate = [*map(_isolate, table.tables("isolate"))]
+    selectors = {
+        Selector(Form.LABELS, ",".join(sorted(each.selector))): (*table.place, "service", name, "select")
+        for name, each in services.items()
+        if each.selector
+    }
+    for each in isolate:
+        selectors.setdefault(parse_selector(each.select), (*each.place, "select"))
+    rules: dict[Rule, None] = {}
+    for entry in table.tables("allow"):
+        rules |= dict.fromkeys(_rules(entry, selectors))
+        with table.source.at(*entry.place):  # check after each entry, because lists multiply
+            check_counts(name, len(rules), 0)
+    return Wanted(isolate, [*rules], [*map(_test, table.tables("test"))], selectors)
+
+
+def _isolate(table: Table) -> Isolate:
+    table.check_keys("select", "ingress", "egress", "audit", "reject")
+    ingress, egress = table.flag("ingress"), table.flag("egress")
+    if "ingress" in table.values and not (ingress or egress):
+        raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
+    select = str(_selector(table, "select")) if "select" in table.values else "*"
+    return Isolate(table.place, select, ingress, egress, table.flag("audit"), table.flag("reject"))
+
+
+def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
+    """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
+    table.check_keys("from", "to", "except", "ports", required=("from", "to"))
+    (sources, destinations), ports = _ends(table), table.texts("ports")
+    if "ports" in table.values and not ports:
+        raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
+    with table.source.at(*table.place, "ports"):
+        parse_ports(ports)
+    exceptions = table.texts("except")
+    with table.source.at(*table.place, "except"):
+        with_exceptions(INTERNET, exceptions)
+    for key, ends in (("from", sources), ("to", destinations)):
+        for each in ends.values():
+            selectors.setdefault(each, (*table.place, key))
+    with table.source.at(*table.place):
+        return [rule_of(b"", source, to, ports, exceptions) for source in sources for to in destinations]
+
+
+def _test(table: Table) -> Expectation:
+    table.check_keys("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
+    port, expect = table.text("port"), table.text("expect").lower()
+    if expect not in ("allow", "deny"):
+        raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")
+    with table.source.at(*table.place, "port"):
+        ports = parse_port(port) if port else ALL_PORTS
+    sources, destinations = (tuple(each.values()) for each in _ends(table))
+    return Expectation(table.place, sources, destinations, ports, expect == "allow", table.flag("future"))
+
+
+def _ends(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
+    """Return the selectors under ``from`` and under ``to``, each by its text in the file."""
+    found: tuple[dict[str, Selector], dict[str, Selector]] = {}, {}
+    for key, ends in zip(("from", "to"), found, strict=True):
+        is_list = isinstance(table.values[key], list)
+        for index, text in enumerate(table.texts(key)):
+            with table.source.at(*table.place, key, *([index] if is_list else [])):
+                ends[text] = parse_end(text)
+                if key == "from":
+                    check_caller(ends[text])
+        if not ends:
+            raise table.error("the list is empty", 'list selectors, or write "*" for everything', key)
+    if (pairs := len(found[0]) * len(found[1])) > RULES_MAX:
+        hint = "give endpoints a common label, and select that"
+        raise table.error(f"from and to make {pairs} pairs, and the limit is {RULES_MAX}", hint)
+    return found
+
+
+def _selector(table: Table, key: str) -> Selector:
+    text = table.text(key)
+    with table.source.at(*table.place, key):
+        return parse_selector(text)

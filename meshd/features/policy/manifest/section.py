@@ -1,0 +1,170 @@
+"""Compares, writes and exports the networks' policies. model/order.py decides the order of the changes."""
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from operator import attrgetter
+
+import msgspec
+import trio
+
+from meshd.core.state.internet import host_addresses
+from meshd.errors import BadRequest
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Action, Run, Section, Stage, Steps
+from meshd.features.apply.tables import Source, Table
+from meshd.features.networks.manifest import NetworkSection, Target
+from meshd.features.policy import twins
+from meshd.features.policy.context import PolicyContext
+from meshd.features.policy.editor import Editor
+from meshd.features.policy.enforce import enforceable, newrules
+from meshd.features.policy.explain import judging
+from meshd.features.policy.manifest import checks, document
+from meshd.features.policy.manifest.document import Wanted
+from meshd.features.policy.model import records, requests, spelling
+from meshd.features.policy.model.order import Order, State, Step, missing, order, to_write
+from meshd.features.policy.model.selectors import NAME_PREFIX, Form, Selector
+from meshd.features.policy.model.servicepeers import served
+from meshd.features.services.manifest import ServiceChange, ServiceSection
+from meshd.model import Isolation, NetworkId, Rule
+
+
+class PolicySection(Section):
+    """A network's isolations, rules and tests."""
+
+    parent = "network"
+    keys = ("isolate", "allow", "test")
+
+    def __init__(self, run: Run, ctx: PolicyContext, editor: Editor) -> None:
+        self._run, self._ctx, self._editor = run, ctx, editor
+        self._networks, self._services = run.section(NetworkSection), run.section(ServiceSection)
+        self._wanted: dict[str, Wanted] = {}
+        self._before: dict[NetworkId, State] = {}
+        self._after: dict[str, State] = {}
+        self._orders: list[tuple[Target, Order]] = []  # for the networks that stay
+
+    def read(self, top: Table) -> None:
+        for name, table in top.named("network"):
+            self._wanted[name] = document.read(name, table, self._services.wanted[name])
+
+    def load(self) -> None:
+        for target in self._networks.targets.values():
+            now = self._ctx.policies.of(target.id)
+            self._before[target.id] = State(dict(now.isolations), dict(now.rules), dict(now.services))
+
+    async def compare(self, source: Source) -> None:
+        for name, change in self._services.changes.items():
+            old = new = self._before.setdefault(change.target.id, State())
+            if name in self._wanted:
+                new = self._after[name] = _desired(source, self._wanted[name], change, old)
+            elif change.target.prune:
+                new = State(services={key: each for key, each in old.services.items() if key in change.after})
+            self._report(name, old, new)
+            if not change.target.remove:
+                steps = order(old, new)
+                self._orders.append((change.target, steps))
+                change.same_policy = not any(step.add or step.remove for step in steps.before + steps.after)
+
+    def _report(self, name: str, old: State, new: State) -> None:
+        def report(action: Action, entry: records.Entry) -> None:
+            kind = "rule" if isinstance(entry, Rule) else "isolation"
+            self._run.report(action, kind, name, requests.describe_entry(entry), group=name)
+
+        for entry in to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
+            report("change" if records.id_of(entry) in old.isolations else "add", entry)
+        for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
+            report("remove", entry)
+
+    async def check(self, source: Source) -> None:
+        """The file's tests must pass, and the hosts must be able to enforce the new isolations and rules."""
+        cluster, changes = self._ctx.cluster, self._services.changes
+        networks = [(wanted, changes[name], self._after[name]) for name, wanted in self._wanted.items()]
+        resolvers, hosts = judging.resolvers(self._ctx.resolver), host_addresses(cluster.hosts.values())
+        checked = await trio.to_thread.run_sync(checks.check, source, networks, resolvers, hosts)
+        self._run.tests_passed += checked.passed
+        self._run.warnings += checked.warnings
+        for _, change, new in networks:
+            network, old = change.target.network, self._before[change.target.id]
+            if missing(new.isolations, old.isolations):
+                with source.at("network", network.name, "isolate"):
+                    await enforceable.check_isolation(cluster, change.target.id, network)
+            with source.at("network", network.name, "allow"):
+                newrules.check(cluster, network, (new.rules[id_] for id_ in new.rules.keys() - old.rules))
+
+    def steps(self) -> Steps:
+        now_ms = self._ctx.cluster.clock.wall_ms()
+        return {
+            Stage.PROTECT: partial(self._commit, [each.before for _, each in self._orders], now_ms),
+            Stage.TIGHTEN: partial(self._commit, [each.after for _, each in self._orders], now_ms),
+        }
+
+    async def _commit(self, by_network: Sequence[Sequence[Step]], now_ms: int) -> None:
+        """Take each step on all networks together, and wait until all hosts enforce it."""
+        for steps in zip(*by_network, strict=True):
+            items = []
+            for (target, _), step in zip(self._orders, steps, strict=True):
+                items += self._editor.records_of(step, local=target.network.driver == "bridge", now_ms=now_ms)
+            await self._run.rollout.commit(items)
+
+    def export(self, output: Output) -> None:
+        for name, target in self._networks.exported().items():
+            policy, place = self._before[target.id], ("network", name)
+            isolations = sorted(policy.isolations.values(), key=attrgetter("selector", "egress", "audit"))
+            output.array(place, "isolate", [_isolation(each, policy) for each in isolations])
+            rules = [(*spelling.of_rule(rule, policy.services), rule.ports) for rule in policy.rules.values()]
+            keys = "from", "to", "except", "ports"
+            output.array(place, "allow", [dict(zip(keys, each, strict=True)) for each in sorted(rules)])
+            if len(rules) > requests.RULES_MAX or len(isolations) > requests.ISOLATIONS_MAX:
+                self._run.warnings.append(  # merged partitions can exceed the limits
+                    f"network {name} has {len(rules)} rules and {len(isolations)} isolations, but apply "
+                    f"accepts at most {requests.RULES_MAX} and {requests.ISOLATIONS_MAX}"
+                )
+
+    def omissions(self) -> Iterable[str]:
+        return twins.warnings(self._ctx.cluster, self._ctx.service_table, self._ctx.policies)
+
+
+def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) -> State:
+    """Return the policy of a network that the file describes. Raises BadRequest, Conflict."""
+    target, network, services = change.target, change.target.network, change.after
+    kept, known = State() if target.prune else old, old.services
+    meanings = {
+        name: served(name, services[name], known[name].ips if name in known else ()) for name in services
+    }
+    meanings |= {name: meanings[name]._replace(owner=known[name].owner) for name in meanings if name in known}
+    isolations: dict[bytes, Isolation] = {}
+    for place, select, ingress, egress, audit, reject in wanted.isolate:
+        with source.at(*place):
+            requests.check_enforceable(network)
+            for each in requests.isolations_of(
+                target.id, select, meanings, ingress=ingress, egress=egress, audit=audit, reject=reject
+            ):
+                if isolations.setdefault(records.id_of(each), each) != each:
+                    what = f"{each.selector} is isolated twice, with and without reject"
+                    raise BadRequest(what, "delete one of the two entries")
+    isolations |= {
+        id_: each
+        for id_, each in kept.isolations.items()
+        if id_ not in isolations and records.id_of(requests.other_mode(each)) not in isolations
+    }
+    asked = (msgspec.structs.replace(rule, network=target.id) for rule in wanted.rules)
+    rules = [spelling.existing(rule, old.rules, services) for rule in asked]
+    policy = State(isolations, {**kept.rules, **{records.id_of(rule): rule for rule in rules}}, meanings)
+    with source.at("network", network.name, "allow"):
+        if rules:
+            requests.check_enforceable(network)
+        requests.check_counts(network.name, len(policy.rules), len(isolations))
+    return policy
+
+
+def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
+    select = isolation.selector
+    service = policy.services.get(select)
+    if service is not None and service.backends != Selector(Form.NAME, select):
+        # Without the prefix "name:", `apply` would also isolate the backends of the service with this name.
+        select = NAME_PREFIX + select
+    return {
+        "select": select,
+        "egress": isolation.egress,
+        "audit": isolation.audit,
+        "reject": isolation.reject,
+    }

@@ -1,0 +1,257 @@
+"""Services in `apply` and `export`."""
+
+from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
+from dataclasses import dataclass
+
+from meshd.core.plan import portranges
+from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.publish import PortIndex
+from meshd.core.state.networks.request import KIND_OF_DRIVER
+from meshd.errors import BadRequest, Conflict
+from meshd.features.apply.output import Output
+from meshd.features.apply.section import Run, Section, Stage, Steps
+from meshd.features.apply.tables import Source, Table
+from meshd.features.networks.manifest import NetworkSection, Target
+from meshd.features.services import lancheck, manage
+from meshd.features.services.compose.declarations import Declarations
+from meshd.features.services.context import ServiceContext
+from meshd.features.services.manage import Phase
+from meshd.features.services.model import labelspec, lanspec, spec
+from meshd.features.services.model.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
+from meshd.features.services.model.table import service_id
+from meshd.model import Item, Kind, NetworkId, Version
+
+KEYS = ("select", "ports", "publish", "check", "affinity", "spread", "https", "lan_addresses")
+SETTING_KEYS = {"selector": "select", "published": "publish"}  # the settings that the file names differently
+
+Services = Mapping[str, Settings]  # by name
+
+
+@dataclass
+class ServiceChange:
+    """One network's services."""
+
+    target: Target
+    now: Services  # after the changes that have been made so far
+    after: Services
+    same_policy: bool = False  # the policy's section sets this if it changes nothing on the network
+
+
+class ServiceSection(Section):
+    """The tables [network.NAME.service.NAME]. --prune spares the services that containers declare."""
+
+    parent = "network"
+    keys = ("service",)
+
+    def __init__(self, run: Run, ctx: ServiceContext, declarations: Declarations) -> None:
+        self._run, self._ctx, self._declarations = run, ctx, declarations
+        self._networks = run.section(NetworkSection)
+        self.changes: dict[str, ServiceChange] = {}  # for every network, by its name
+
+    def read(self, top: Table) -> None:
+        self.wanted = {name: _read(table) for name, table in top.named("network")}
+
+    def load(self) -> None:
+        table = self._ctx.service_table
+        self._present = {each.id: dict(table.on(each.id)) for each in self._networks.targets.values()}
+        ids = (id_ for services in self._present.values() for id_ in services)
+        self._declared = set(filter(self._declarations.is_declared, ids))
+
+    async def compare(self, source: Source) -> None:
+        for network, target in self._networks.targets.items():
+            now, after = {}, {}
+            for id_, each in self._present.get(target.id, {}).items():
+                now[each.name] = spec.settings_of(each)
+                if not target.remove and (not target.prune or id_ in self._declared):
+                    after[each.name] = now[each.name]
+            for name, settings in self.wanted.get(network, {}).items():
+                with source.at("network", network, "service", name):
+                    spec.check_network(target.network, settings)
+                same = name in now and _sorted(now[name]) == _sorted(settings)
+                after[name] = now[name] if same else settings
+            self.changes[network] = ServiceChange(target, now, after)
+            for name in sorted(now.keys() | after.keys()):
+                old, new, path = now.get(name), after.get(name), f"{network}/{name}"
+                if new is None:
+                    self._run.report("remove", "service", path, group=network)
+                elif old != new:
+                    detail = _settings_text(old, new)
+                    self._run.report("change" if old else "add", "service", path, detail, group=network)
+        self._check_distinct_ports(source)
+
+    def _check_distinct_ports(self, source: Source) -> None:
+        """Raise BadRequest if two services would publish the same port."""
+        owners: PortIndex[tuple[tuple[str, str], PortRange]] = PortIndex()
+        for own, ports in (
+            ((network, name), ports)
+            for network, change in self.changes.items()
+            for name, settings in change.after.items()
+            for ports in portranges.parse_known(settings.published)
+        ):
+            for (other, theirs), _ in owners.clashing(ports.on_all_addresses()):
+                network, service = own if own[1] in self.wanted.get(own[0], ()) else other
+                if (shared := ports.shared(theirs)) and network in self.wanted:
+                    with source.at("network", network, "service", service, "publish"):
+                        both = f"both {'/'.join(other)} and {'/'.join(own)}"
+                        what = f"{both} would publish {shared[0]}/{ports.protocol}"
+                        raise BadRequest(what, "choose another host port or address")
+            owners.add((own, ports), ports.on_all_addresses())
+
+    async def check(self, source: Source) -> None:
+        """The hosts must support the settings, and new ports and LAN addresses must be free."""
+        cluster, table = self._ctx.cluster, self._ctx.service_table
+        now = [each for change in self.changes.values() for each in change.now.values()]
+        after = [each for change in self.changes.values() for each in change.after.values()]
+        published = {ports for each in now for ports in portranges.parse_known(each.published)}
+        with source.at():
+            if len(after) > spec.SERVICES_MAX:
+                raise Conflict(f"there would be more than {spec.SERVICES_MAX} services, which is the limit")
+            lancheck.check_count({text for each in after for text in each.lan_addresses})
+        for network, services in self.wanted.items():
+            target = self.changes[network].target
+            item = Item(KIND_OF_DRIVER[target.network.driver], target.id, Version(0, 0, b""), target.network)
+            for name, settings in services.items():
+                with source.at("network", network, "service", name):
+                    manage.check_supported(cluster, item, name, settings, self.changes[network].now.get(name))
+                    await manage.check_published(cluster, table, item, settings, published)
+                    await lancheck.check(cluster, table.values(), settings.lan_addresses)
+
+    def steps(self) -> Steps:
+        """Between the first step and the last, only the ports that stay are published. LAN addresses stay."""
+        staying = [change for change in self.changes.values() if not change.target.remove]
+        in_use = {text for change in staying for each in change.now.values() for text in each.lan_addresses}
+        early = {change.target.id: _with_takeovers(change, in_use) for change in staying}
+
+        async def step(
+            wanted: Callable[[Services, Services], Services], phase: Phase = Phase.INTERIM
+        ) -> None:
+            ids = []
+            for change in staying:
+                services = wanted(early[change.target.id], change.after)
+                ids += await self._write(change.target.id, change.now, services, phase)
+                change.now = services
+            store = self._ctx.cluster.store
+            await self._run.rollout.confirm([item for id_ in ids if (item := store.get(Kind.SERVICE, id_))])
+
+        async def unpublish() -> None:
+            await step(lambda early, _: early, Phase.TAKING_OVER)
+            await step(_with_common_ports)
+
+        return {
+            Stage.UNPUBLISH: unpublish,
+            Stage.WRITE: lambda: step(lambda early, after: _with_common_ports(after, early)),
+            Stage.PUBLISH: lambda: step(lambda _, after: after),
+        }
+
+    async def _write(self, network: NetworkId, now: Services, after: Services, phase: Phase) -> list[bytes]:
+        """Give a network exactly the services ``after``, and return the ids of those that have changed."""
+        changed = [name for name in now.keys() | after.keys() if now.get(name) != after.get(name)]
+        for name in sorted(changed, key=after.__contains__):  # removals first, because they free addresses
+            path = f"{network.hex()}/{name}"
+            if name not in after:
+                await manage.remove(self._ctx, path)
+            elif name not in now:
+                request = ServiceRequest(network.hex(), name, **after[name]._asdict())
+                self._run.warnings += (await manage.create(self._ctx, request, phase=phase)).warnings
+            else:
+                update = ServiceUpdate(**after[name]._asdict())
+                self._run.warnings += (await manage.update(self._ctx, path, update, phase=phase)).warnings
+        return [service_id(network, name) for name in changed]
+
+    def export(self, output: Output) -> None:
+        for network, target in self._networks.exported().items():
+            for id_, service in sorted(self._present[target.id].items(), key=lambda each: each[1].name):
+                place = "network", network, "service", service.name
+                if id_ in self._declared and labelspec.follows_label(service):
+                    # Applying a copy of its settings would undo later edits to the label.
+                    note = f"Service {service.name} is declared by its containers' label {labelspec.LABEL}."
+                    output.comment(place, note)
+                else:
+                    settings = spec.settings_of(service)
+                    values = _by_key(settings) | {"select": ",".join(settings.selector)}
+                    output.assign(place, {key: values[key] for key in KEYS})
+
+
+def _read(network: Table) -> Services:
+    found = {}
+    for key, table in network.named("service"):
+        table.check_keys(*KEYS, required=("ports",))
+        given = Settings(
+            ports=table.texts("ports"),
+            selector=table.texts("select"),
+            published=table.texts("publish"),
+            check=table.text("check"),
+            affinity=table.flag("affinity"),
+            https=table.texts("https"),
+            spread=table.flag("spread"),
+            lan_addresses=table.texts("lan_addresses"),
+        )
+        with table.source.at(*table.place):
+            name, settings = spec.parse_name(key), spec.parse_settings(given)
+        if name in found:
+            raise table.error(f"service {name} appears twice, because case does not matter in its name")
+        found[name] = settings
+    return found
+
+
+def _by_key(settings: Settings) -> dict[str, object]:
+    return {SETTING_KEYS.get(field, field): value for field, value in settings._asdict().items()}
+
+
+def _settings_text(before: Settings | None, after: Settings) -> str:
+    def text(value: object) -> str:
+        if not value:
+            return "none"
+        return " ".join(value) if isinstance(value, tuple) else "yes" if value is True else str(value)
+
+    new = _by_key(after)
+    if before is None:
+        return "; ".join(f"{key} {text(value)}" for key, value in new.items() if value)
+    old = _by_key(before)
+    return "; ".join(f"{key} {text(new[key])} (was {text(old[key])})" for key in new if old[key] != new[key])
+
+
+def _sorted(settings: Settings) -> Settings:
+    """Return a service's settings with the published ports sorted, so that settings can be compared.
+
+    The service's other ports keep their order, because health checks use the first TCP port by default.
+    """
+    return settings._replace(published=tuple(sorted(settings.published)))
+
+
+def _with_common_ports(services: Services, others: Services) -> Services:
+    """Copy ``services``, keeping only the ports and addresses that ``others`` publishes for them too."""
+    found = {}
+    for name, settings in services.items():
+        theirs = portranges.parse_known(others[name].published if name in others else ())
+        both = (own.common(other) for own in portranges.parse_known(settings.published) for other in theirs)
+        found[name] = settings._replace(published=tuple(map(str, filter(None, both)))[:PORTS_MAX])
+    return found
+
+
+def _with_takeovers(change: ServiceChange, in_use: Set[str]) -> Services:
+    """Return a network's present services, with those of the LAN addresses ``in_use`` that they take over.
+
+    Closing a port first and opening it last takes seconds. So a service that takes over an address publishes
+    its ports while the former one still has them. Only one of the two gets connections
+    (balancing/publishing.py), and each host switches over in one transaction.
+
+    A port opens early only if it then admits nothing that it will not admit in the end. So the network's
+    policy must stay the same, and so must the backends and ports of a service that exists.
+    """
+    found = dict(change.now)
+    if change.target.new or change.target.updates or not change.same_policy:
+        return found
+    for name, after in change.after.items():
+        before = found.get(name) or after._replace(published=(), lan_addresses=())
+        taken = tuple({*after.lan_addresses}.intersection(in_use).difference(before.lan_addresses))
+        if taken and (before.ports, before.selector) == (after.ports, after.selector):
+            ranges = portranges.parse_known(after.published)
+            ports = (str(each) for each in ranges if any(map(each.has_address, lanspec.packed(taken))))
+            early = before._replace(
+                published=(*before.published, *ports), lan_addresses=(*before.lan_addresses, *taken)
+            )
+            with suppress(BadRequest):  # the old and the new ports overlap, or are too many together
+                found[name] = spec.parse_settings(early, interim=True, stored=before)
+    return found
