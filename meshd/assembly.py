@@ -73,7 +73,7 @@ class Features(NamedTuple):
 
 
 FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
-"""The features' classes, which list the routes and metrics."""
+"""The features' classes, which list the routes, metrics and editable records."""
 
 
 def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
@@ -119,7 +119,7 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
             cluster, services.service_table, served, dns.resolver, monitor.prober, judges, policy.judge_call
         ),
     )
-    conflicts = ConflictsFeature(cluster)
+    conflicts = ConflictsFeature(cluster, FEATURES)
     docker = DockerFeature(
         cluster,
         endpoints.ctx,

@@ -796,6 +796,7 @@ class KindSpec(NamedTuple):
     # True if it is a security risk when a deleted record of this kind reappears. If an expulsion's roll has
     # no room to list all tombstones, it leaves out those of other kinds first.
     vital_tombstones: bool = False
+    in_network: bool = False  # operators edit these records, and removing their ``network`` removes them too
 
 
 KINDS: dict[int, KindSpec] = {
@@ -804,8 +805,8 @@ KINDS: dict[int, KindSpec] = {
     Kind.ENDPOINT: KindSpec(Endpoint, Released),
     Kind.GRANT: KindSpec(Grant),  # a grant is signed only if it adds a subnet to the network
     Kind.ROLL: KindSpec(Roll),  # signed by the operator, not by a host
-    Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True),
-    Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True),
+    Kind.RULE: KindSpec(Rule, Rule, signed=True, vital_tombstones=True, in_network=True),
+    Kind.ISOLATION: KindSpec(Isolation, Isolation, signed=True, vital_tombstones=True, in_network=True),
     Kind.RULE_HISTORY: KindSpec(RuleHistory),  # not signed: it only decides whether a warning is shown
     Kind.LAN_CLAIMS: KindSpec(LanClaims),  # not signed: an expelled host's claims are ignored
     Kind.CLIENT_REMOVAL: KindSpec(ClientRemoval),  # not signed: it grants nothing
@@ -814,7 +815,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),
     Kind.NETWORK: KindSpec(Network, Removed, signed=True, once_unsigned=True),
     Kind.RECORD: KindSpec(DnsRecord, DnsRecord, signed=True, once_unsigned=True),
-    Kind.SERVICE: KindSpec(Service, Service, signed=True, once_unsigned=True),
+    Kind.SERVICE: KindSpec(Service, Service, signed=True, once_unsigned=True, in_network=True),
     Kind.LOCAL_NETWORK: KindSpec(Network, Removed),
     Kind.LOCAL_ENDPOINT: KindSpec(Endpoint, Released),
     Kind.ATTACHMENT: KindSpec(Attachment),  # deleted by tombstones that have no body

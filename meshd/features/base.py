@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
+from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Update
 from meshd.system.http.route import Route
@@ -24,6 +25,18 @@ class Metric(NamedTuple, Generic[F]):
     counter: bool = False  # otherwise it is a gauge
 
 
+class Editable(NamedTuple):
+    """Describes a kind of record that operators edit on any host, so that a lost edit can be reported.
+
+    Each function takes a record's body.
+    """
+
+    subject: Callable[[Any, str], str]  # names the object, given its network's name
+    settings: Callable[[Any], dict[str, object] | None] = lambda _: {}  # None if the object is being removed
+    # For a network's contents: the id that the object has after a merge into the given network.
+    id_on: Callable[[Any, NetworkId], bytes] = lambda _, network: network
+
+
 class Feature:
     """The state, hooks, HTTP routes and metrics that one package adds to the daemon.
 
@@ -34,6 +47,7 @@ class Feature:
     routes: ClassVar[Sequence[Route | Deferred[Route]]] = ()
     """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
     metrics: ClassVar[Sequence[Metric[Any]]] = ()
+    editable: ClassVar[Mapping[int, Editable]] = {}  # by record kind
 
     def hooks(self) -> Iterator[Hooks]:
         """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""

@@ -17,10 +17,9 @@ from typing import Any
 
 import msgspec
 
-from meshd.model import FIRST_LOCAL_KIND, SEEN_MAX, Item, Kind, Version
+from meshd.model import FIRST_LOCAL_KIND, KINDS, SEEN_MAX, Item, Kind, Version
 
-CONTENTS = (Kind.SERVICE, Kind.RULE, Kind.ISOLATION)  # the kinds of edits that belong to a network
-KINDS = (Kind.NETWORK, Kind.RECORD, *CONTENTS)
+CONTENTS = tuple(sorted(kind for kind, spec in KINDS.items() if spec.in_network))
 
 TIME_MAX_MS = 1 << 42  # in the year 2109. A clock beyond that must not use up the version numbers
 

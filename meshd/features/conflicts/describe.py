@@ -1,10 +1,8 @@
-"""Puts the records that operators edit into words, and compares their settings. No I/O."""
+"""Describes two edits of one record. No I/O."""
 
 from collections.abc import Iterator
 
-from meshd.features.policy.model import requests
-from meshd.features.services.model import spec
-from meshd.model import DnsRecord, Isolation, Item, Kind, Network, NetworkId, Rule, Service, text_ip
+from meshd.model import Item, Kind, NetworkId
 
 VALUE_MAX_CHARS = 80
 
@@ -12,37 +10,8 @@ Settings = dict[str, object]
 
 
 def network_of(item: Item) -> NetworkId | None:
-    """Return the network that a record is or belongs to, or None for a static name."""
+    """Return the network that a record is or belongs to, or None."""
     return item.id if item.kind == Kind.NETWORK else getattr(item.body, "network", None)
-
-
-def subject(item: Item, network: str) -> str:
-    """Name the object that a record stands for. ``network`` is the name of its network."""
-    match body := item.body:
-        case DnsRecord():
-            return f"static name {body.name} ({text_ip(body.ip)})"
-        case Service():
-            return f"service {network}/{body.name}"
-        case Rule():
-            return f"the rule on network {network} ({requests.describe_entry(body)})"
-        case Isolation():
-            return f"the isolation on network {network} ({requests.describe_entry(body)})"
-    return f"network {network}"
-
-
-def settings(item: Item) -> Settings | None:
-    """Return the settings that an edit can change, or None if the record removes its object."""
-    match body := item.body:
-        case _ if item.dead:
-            return None
-        case Network():
-            labels = {f"label {key}": value for key, value in body.labels.items()}
-            return None if body.removing else {"name": body.name, **labels}
-        case Service():
-            return spec.settings_of(body)._asdict()
-        case Isolation():
-            return {"reject": body.reject}
-    return {}
 
 
 def contrast(lost: Settings | None, winning: Settings | None) -> tuple[str, str]:

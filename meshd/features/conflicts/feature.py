@@ -1,8 +1,7 @@
 """Concurrent changes: tells the operator when an edit has lost."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from meshd.core.state import edits
 from meshd.features.base import Feature
 from meshd.features.conflicts import replaced
 from meshd.features.conflicts.lostaddresses import LostAddresses
@@ -17,8 +16,9 @@ class ConflictsFeature(Feature):
 
     routes = (replaced.ROUTE,)
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.notices = replaced.Notices(cluster)
+    def __init__(self, cluster: Cluster, features: Iterable[type[Feature]]) -> None:
+        kinds = {kind: each for feature in features for kind, each in feature.editable.items()}
+        self.notices = replaced.Notices(cluster, kinds)
         self.lost_addresses = LostAddresses(cluster)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -26,7 +26,7 @@ class ConflictsFeature(Feature):
         notices = self.notices
         yield Hooks(
             index={Kind.REPLACED: notices.load},
-            on_record=dict.fromkeys(edits.KINDS, notices.changed),
+            on_record=dict.fromkeys(notices.kinds, notices.changed),
             on_event={Outranked: lambda event: notices.check(event.item)},
             jobs=[Job(notices.review)],
         )

@@ -5,6 +5,7 @@ had such a version's edit reports it instead.
 """
 
 import itertools
+from collections.abc import Mapping
 
 import msgspec
 import structlog
@@ -15,13 +16,13 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import edits
 from meshd.core.state.store import Change
 from meshd.core.wire.codec import decode_item, encode_item
+from meshd.features.base import Editable
 from meshd.features.conflicts import describe
 from meshd.features.conflicts.lostaddresses import LostAddresses
 from meshd.features.networks import twins
-from meshd.features.policy.model import records, rulehistory
+from meshd.features.policy.model import rulehistory
 from meshd.features.services.model import labelspec
-from meshd.features.services.model.table import service_id
-from meshd.model import Item, Key, Kind, NetworkId, Removed, Replaced, Service, text_id
+from meshd.model import Item, Key, Kind, Removed, Replaced, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Update
 from meshd.system.http.route import Call, Route
@@ -38,8 +39,8 @@ SETTLE_S = 1.0
 class Notices:
     """The lost edits that this host reports. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, kinds: Mapping[int, Editable]) -> None:
+        self._cluster, self.kinds = cluster, kinds
         self._lost: dict[bytes, Item] = {}  # the lost edits, by their record's id
         self._reported: dict[bytes, None] = {}  # the ids of those that have been logged, oldest first
         self._subjects: set[str] = set()  # the subjects of the active alarms
@@ -50,7 +51,9 @@ class Notices:
     def load(self, change: Change) -> None:
         """Take up a lost edit that the daemon's previous run has saved."""
         if isinstance(change.body, Replaced) and not self._saving.locked():
-            self._lost[change.key.id] = decode_item(change.body.record)
+            lost = decode_item(change.body.record)
+            if lost.kind in self.kinds:  # after a rollback, it may be of a later version's kind
+                self._lost[change.key.id] = lost
 
     def changed(self, update: Update) -> None:
         """Check whether a record's new version has replaced an edit, or settles an earlier loss."""
@@ -69,7 +72,7 @@ class Notices:
     def check(self, edit: Item) -> None:
         """Note ``edit`` as lost if the stored version of its record was written without knowledge of it."""
         winner = self._cluster.store.lookup(edit.key)
-        if winner is None or edit.kind not in edits.KINDS:
+        if winner is None or edit.kind not in self.kinds:
             return
         if isinstance(winner.body, Removed):
             is_lost = edits.removal_overrides(winner, edit)
@@ -164,25 +167,28 @@ class Notices:
 
     def _summary(self, lost: Item) -> str | None:
         """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
-        cluster, network_id = self._cluster, describe.network_of(lost)
+        cluster, kind, network_id = self._cluster, self.kinds[lost.kind], describe.network_of(lost)
         network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
         heir = twins.heir(cluster, network_id) if network_id else None
         if heir is not None:
-            winner = cluster.store.get(lost.kind, _id_on(heir, lost))
+            winner = cluster.store.get(lost.kind, kind.id_on(lost.body, heir))
         else:
             winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
-        if winner is None or (wanted := describe.settings(lost)) == describe.settings(winner):
+        if winner is None or (wanted := self._settings(lost)) == self._settings(winner):
             return None
         is_rule = heir is None and edits.is_live_rule(winner)
         if is_rule and not edits.overrules(rulehistory.with_history(cluster, winner), lost):
             return None  # the rule's history has arrived late, and shows that it builds on the removal
-        subject = describe.subject(lost, getattr(network and network.body, "name", "(unknown)"))
-        mine, theirs = describe.contrast(wanted, describe.settings(winner))
+        subject = kind.subject(lost.body, getattr(network and network.body, "name", "(unknown)"))
+        mine, theirs = describe.contrast(wanted, self._settings(winner))
         if isinstance(winner.body, Removed) and winner.key != lost.key:
             theirs = "network removed"
         by, instead = cluster.host_name(lost.version.writer), cluster.host_name(winner.version.writer)
         replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
         return f"{subject}: the change on {by} ({mine}) {replaced}"
+
+    def _settings(self, edit: Item) -> describe.Settings | None:
+        return None if edit.dead else self.kinds[edit.kind].settings(edit.body)
 
     async def _save(self) -> None:
         """Write the lost edits to the journal, so that a restart does not hide them."""
@@ -196,15 +202,6 @@ class Notices:
             forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
             if items or forget:
                 await self._cluster.writer.commit(items, forget)
-
-
-def _id_on(network: NetworkId, edit: Item) -> bytes:
-    """Return the id of the object that corresponds to an edit's object on another network."""
-    if isinstance(edit.body, Service):
-        return service_id(network, edit.body.name)
-    if isinstance(edit.body, records.Entry):
-        return records.id_of(msgspec.structs.replace(edit.body, network=network))
-    return network
 
 
 class DismissedShape(msgspec.Struct, frozen=True):

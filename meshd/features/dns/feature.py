@@ -7,11 +7,11 @@ from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.apply.section import Run, Section
-from meshd.features.base import Feature, Metric
+from meshd.features.base import Editable, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.routes import ROUTES
 from meshd.features.dns.server import Resolver
-from meshd.model import Endpoint, Kind, Network
+from meshd.model import Endpoint, Kind, Network, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.process.ondemand import on_demand
@@ -21,6 +21,9 @@ class DnsFeature(Feature):
     """Answers containers' DNS queries."""
 
     routes = ROUTES
+    editable: ClassVar = {
+        Kind.RECORD: Editable(lambda body, _: f"static name {body.name} ({text_ip(body.ip)})")
+    }
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 from functools import partial
+from typing import ClassVar
 
 from meshd.core.state.store import Change
 from meshd.features.apply.section import Run, Section
-from meshd.features.base import Feature
+from meshd.features.base import Editable, Feature
 from meshd.features.networks.conflicts import ConflictWatch
 from meshd.features.networks.ensure import ensure_bridge
 from meshd.features.networks.grant_requests import GrantRequests
@@ -21,10 +22,16 @@ from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.process.ondemand import on_demand
 
 
+def _editable_settings(network: Network) -> dict[str, object] | None:
+    labels = {f"label {key}": value for key, value in network.labels.items()}
+    return None if network.removing else {"name": network.name, **labels}
+
+
 class NetworksFeature(Feature):
     """Creates, changes and removes networks."""
 
     routes = ROUTES
+    editable: ClassVar = {Kind.NETWORK: Editable(lambda _, name: f"network {name}", _editable_settings)}
 
     def __init__(self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock) -> None:
         self.cluster = cluster

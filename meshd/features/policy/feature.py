@@ -5,13 +5,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
+from msgspec.structs import replace
+
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
 from meshd.core.state.rulings import Flow, Ruling
 from meshd.core.state.store import Change
 from meshd.features.apply.section import Run, Section
-from meshd.features.base import Feature, Metric
+from meshd.features.base import Editable, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.adoption import Adoption
@@ -47,6 +49,13 @@ if TYPE_CHECKING:
     from meshd.features.policy.explain.kubeservices import Call
 
 
+_ENTRY = Editable(
+    lambda entry, name: f"the {records.noun(entry)} on network {name} ({requests.describe_entry(entry)})",
+    lambda entry: {"reject": entry.reject} if isinstance(entry, Isolation) else {},
+    lambda entry, network: records.id_of(replace(entry, network=network)),
+)
+
+
 @on_demand
 async def _routes() -> Sequence[Route]:
     from meshd.features.policy.routes import ROUTES
@@ -58,6 +67,7 @@ class PolicyFeature(Feature):
     """Stores isolations and rules, and enforces them for this host's endpoints."""
 
     routes = (Deferred(("/v1/policy",), _routes),)
+    editable: ClassVar = {Kind.RULE: _ENTRY, Kind.ISOLATION: _ENTRY}
 
     def __init__(
         self,
@@ -286,7 +296,7 @@ def _publish(tables: Tables, events: EventBus, change: Change) -> None:
         return
     id_, text = text_id(change.key.id), requests.describe_entry(entry)
     network = tables.networks.display_name(entry.network) or text_id(entry.network)
-    what = "rule" if isinstance(entry, Rule) else "isolation"
+    what = records.noun(entry)
     if change.body:
         events.publish("policy-added", network=network, id=id_, entry=what, text=text)
     else:

@@ -10,7 +10,7 @@ from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.addresses.context import AddressContext
 from meshd.features.apply.section import Run, Section
-from meshd.features.base import Feature, Metric
+from meshd.features.base import Editable, Feature, Metric
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.monitor.prober import Prober
@@ -29,8 +29,8 @@ from meshd.features.services.health.checker import Checker
 from meshd.features.services.health.linkwatch import LinkWatch
 from meshd.features.services.health.liveness import Liveness
 from meshd.features.services.health.monitor import Monitor
-from meshd.features.services.model import records
-from meshd.features.services.model.table import ServiceTable
+from meshd.features.services.model import records, spec
+from meshd.features.services.model.table import ServiceTable, service_id
 from meshd.features.services.ports import hostports
 from meshd.features.services.ports.watch import PortWatch
 from meshd.model import Endpoint, Kind, Service
@@ -57,6 +57,13 @@ class ServicesFeature(Feature):
     """Balances connections to a service over its ready backends."""
 
     routes = (Deferred(("/v1/services",), _routes), *backend_routes.ROUTES)
+    editable: ClassVar = {
+        Kind.SERVICE: Editable(
+            lambda service, network: f"service {network}/{service.name}",
+            lambda service: spec.settings_of(service)._asdict(),
+            lambda service, network: service_id(network, service.name),
+        )
+    }
 
     def __init__(
         self,

@@ -25,7 +25,7 @@ from meshd.features.policy.model.order import Order, State, Step, missing, order
 from meshd.features.policy.model.selectors import NAME_PREFIX, Form, Selector
 from meshd.features.policy.model.servicepeers import served
 from meshd.features.services.manifest import ServiceChange, ServiceSection
-from meshd.model import Isolation, NetworkId, Rule
+from meshd.model import Isolation, NetworkId
 
 
 class PolicySection(Section):
@@ -66,8 +66,7 @@ class PolicySection(Section):
 
     def _report(self, name: str, old: State, new: State) -> None:
         def report(action: Action, entry: records.Entry) -> None:
-            kind = "rule" if isinstance(entry, Rule) else "isolation"
-            self._run.report(action, kind, name, requests.describe_entry(entry), group=name)
+            self._run.report(action, records.noun(entry), name, requests.describe_entry(entry), group=name)
 
         for entry in to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
             report("change" if records.id_of(entry) in old.isolations else "add", entry)

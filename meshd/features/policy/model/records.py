@@ -25,6 +25,11 @@ KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
 Entry = Rule | Isolation
 
 
+def noun(entry: Entry) -> str:
+    """Return "rule" or "isolation"."""
+    return "rule" if isinstance(entry, Rule) else "isolation"
+
+
 def id_of(entry: Entry) -> bytes:
     """Return the id of a rule's or an isolation's record."""
     if isinstance(entry, Rule):

@@ -186,12 +186,16 @@ async def test_a_loss_is_reported_across_a_restart_until_it_is_dismissed(autojum
     assert await told(one) == [f"{expected} host2 (removed)"]
     (saved,) = one.store.all(Kind.REPLACED)
     one.alarms.clear(REPLACED, saved.id.hex())
-    restarted = Notices(one)
+    restarted = Notices(one, one.features.conflicts.notices.kinds)
     restarted.load(Change(saved.key, saved, None))
     await restarted.review()
     assert one.alarms.active()[-1].remedy == "meshctl status --dismiss"
     assert await restarted.dismiss() == 1
     assert (one.alarms.is_active(REPLACED, saved.id.hex()), [*one.store.all(Kind.REPLACED)]) == (False, [])
+    without_the_kind = Notices(one, {})
+    without_the_kind.load(Change(saved.key, saved, None))
+    await without_the_kind.review()
+    assert not one.alarms.is_active(REPLACED, saved.id.hex())
 
 
 async def test_an_edit_that_is_outranked_on_its_way_to_the_disk_is_reported(autojump_clock):
