@@ -1,49 +1,9 @@
 """What hosts of all versions must agree on about records and messages, and how values are shown."""
 
-from pathlib import Path
-from typing import Annotated, get_args, get_origin
-
-import msgspec
 import pytest
 
-from meshd import messages, model
+from meshd import model
 from meshd.model import Address, text_first, text_ip
-
-
-def shown(kind):
-    """Show a type with its bounds."""
-    if isinstance(kind, msgspec.Meta):
-        bounds = {name: getattr(kind, name) for name in ("ge", "le", "min_length", "max_length")}
-        return " ".join(f"{name}={bound}" for name, bound in bounds.items() if bound is not None)
-    origin, parts = get_origin(kind), [*map(shown, get_args(kind))]
-    if origin is Annotated:
-        return " ".join(parts)
-    return f"{origin.__name__}[{', '.join(parts)}]" if origin else getattr(kind, "__name__", "...")
-
-
-def fields():
-    for form in (
-        *model.Extensible.__subclasses__(),
-        model.Subnet,
-        model.BridgePort,
-        model.LanClaim,
-        model.ContainerRef,
-        messages.View,
-        messages.Stamp,
-        *messages.MESSAGE_TYPES,
-    ):
-        if form.__module__ not in (model.__name__, messages.__name__):
-            continue
-        for place, field in enumerate(msgspec.structs.fields(form)):
-            default = "" if field.default is msgspec.NODEFAULT else f" = {field.default!r}"
-            if field.name != "rest":
-                yield f"{form.__name__} {place} {field.name}: {shown(field.type)}{default}"
-
-
-def test_each_field_keeps_its_place_its_bounds_and_its_default():
-    """A narrower bound refuses what an older host wrote; with a wider one, that host refuses whole datagrams. A new field
-    gets its line in fields.txt."""
-    assert [*fields()] == Path(__file__).with_name("fields.txt").read_text().splitlines()
 
 
 def test_numbers_with_a_meaning_on_disk_keep_it():

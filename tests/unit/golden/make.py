@@ -1,4 +1,4 @@
-"""Write the golden vectors that are missing: `.venv/bin/python -m tests.unit.golden.make`.
+"""Write the golden vectors and lines of fields.txt that are missing: `.venv/bin/python -m tests.unit.golden.make`.
 
 With no argument: examples of material.py that no folder has go into the newest folder. With `v2`: a new folder, with
 all examples as this version writes them; do that once for each version that is released and differs on the wire or on
@@ -8,7 +8,11 @@ disk. A vector that is there is never written anew.
 import sys
 import tempfile
 from pathlib import Path
+from typing import Annotated, get_args, get_origin
 
+import msgspec
+
+from meshd import messages, model
 from meshd.core.plan import names, tunnel
 from meshd.core.state.addresses import singles
 from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
@@ -22,6 +26,7 @@ from meshd.system.storage.journal import Journal
 from tests.unit.golden import material
 
 HERE = Path(__file__).parent
+FIELDS = HERE / "fields.txt"
 SORTS = ("items", "local-items", "messages", "datagrams", "disk", "derived")
 """Files of a folder: lines of a name and what it stands for, in hex."""
 
@@ -141,6 +146,36 @@ def vectors(sort: str) -> dict[str, bytes]:
     raise ValueError(sort)
 
 
+def shown(kind):
+    """Show a type with its bounds."""
+    if isinstance(kind, msgspec.Meta):
+        bounds = {name: getattr(kind, name) for name in ("ge", "le", "min_length", "max_length")}
+        return " ".join(f"{name}={bound}" for name, bound in bounds.items() if bound is not None)
+    origin, parts = get_origin(kind), [*map(shown, get_args(kind))]
+    if origin is Annotated:
+        return " ".join(parts)
+    return f"{origin.__name__}[{', '.join(parts)}]" if origin else getattr(kind, "__name__", "...")
+
+
+def fields():
+    for form in (
+        *model.Extensible.__subclasses__(),
+        model.Subnet,
+        model.BridgePort,
+        model.LanClaim,
+        model.ContainerRef,
+        messages.View,
+        messages.Stamp,
+        *messages.MESSAGE_TYPES,
+    ):
+        if form.__module__ not in (model.__name__, messages.__name__):
+            continue
+        for place, field in enumerate(msgspec.structs.fields(form)):
+            default = "" if field.default is msgspec.NODEFAULT else f" = {field.default!r}"
+            if field.name != "rest":
+                yield f"{form.__name__} {place} {field.name}: {shown(field.type)}{default}"
+
+
 def main(arguments: list[str]) -> None:
     """Write what is missing."""
     folder = HERE / arguments[0] if arguments else folders()[-1]
@@ -151,6 +186,7 @@ def main(arguments: list[str]) -> None:
             for name, vector in vectors(sort).items():
                 if name not in there and name not in read(folder, sort):
                     file.write(f"{name} {vector.hex()}\n")
+    FIELDS.write_text("\n".join(dict.fromkeys([*FIELDS.read_text().splitlines(), *fields()])) + "\n")
 
 
 if __name__ == "__main__":

@@ -102,3 +102,8 @@ def test_there_is_an_example_of_every_message_and_kind() -> None:
 def test_every_example_has_a_vector(sort: str) -> None:
     there = {name for folder in FOLDERS for name in make.read(folder, sort)}
     assert sorted({*make.vectors(sort)} - there) == [], HOW
+
+
+def test_each_field_keeps_its_place_its_bounds_and_its_default():
+    """A narrower bound refuses what an older host wrote; with a wider one, that host refuses whole datagrams."""
+    assert {*make.fields()} == {*make.FIELDS.read_text().splitlines()}, f"for a new field, {HOW}"
