@@ -27,9 +27,11 @@ class AlarmKind(msgspec.Struct, frozen=True):
     # If set, reporting this kind raises no alarm, but clears the active alarm of the kind given here.
     ends: "AlarmKind | None" = None
 
-    def __call__(self, summary: str, hint: str = "", *, remedy: str = "", subject: str = "") -> "Alarm":
+    def __call__(
+        self, summary: str, hint: str = "", *, remedy: str = "", subject: str = "", host: str = ""
+    ) -> "Alarm":
         """Describe one occurrence of this problem."""
-        return Alarm(self, summary, hint, remedy, subject)
+        return Alarm(self, summary, hint, remedy, subject, host)
 
 
 class Alarm(msgspec.Struct, frozen=True):
@@ -40,11 +42,13 @@ class Alarm(msgspec.Struct, frozen=True):
     hint: str = ""  # advice in words, which is printed directly before the command in ``remedy``
     remedy: str = ""  # a command line that the operator can paste, built with meshd.shell
     subject: str = ""  # distinguishes several active alarms of one kind; never a metric label
+    host: str = ""  # the name of the host on which to follow the advice, if that is not this one
 
     @property
     def advice(self) -> str:
         """The hint followed by the remedy, or "" if the alarm has neither."""
-        return f"{self.hint or 'run'}: {self.remedy}" if self.remedy else self.hint
+        advice = f"{self.hint or 'run'}: {self.remedy}" if self.remedy else self.hint
+        return f"on {self.host}, {advice}" if self.host else advice
 
     @property
     def text(self) -> str:

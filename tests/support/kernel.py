@@ -135,6 +135,9 @@ class FakeKernel:
     def kube_proxy(self, source, destination, protocol, port):
         return kubeservices.Forwarding()
 
+    def own_links(self, mark):
+        return dict(self.links)
+
     def links_exist(self, names):
         there = {end for link, spec in self.links.items() for end in (link, spec.peer)}
         return (there - self.moved) & set(names)

@@ -72,14 +72,14 @@ def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iter
     """Report those of the iptables-legacy ``rules``, whose drop counters rose, that lie on a leg."""
     for rule in (rule for rule in rules if rule.chain not in leg.span.bypassed):
         which = f"rule {rule.handle}" if rule.handle else "the policy"
-        detail = (
-            f"{leg.place} drops {leg.packets}: {which} of chain {rule.chain} in table {rule.table} of "
+        drops = (
+            f"drops {leg.packets}: {which} of chain {rule.chain} in table {rule.table} of "
             f"{rule.family} is the likely cause, because its counter rose while the probes were sent"
         )
         if _is_kube_proxy(rule):
-            yield _by_kube_proxy(leg.place, detail.removeprefix(f"{leg.place} "))
+            yield _by_kube_proxy(leg.place, drops)
         else:
-            yield leg.place.fault_line(Cause.FIREWALL, detail, _accept(rule, traffic), hint)
+            yield leg.place.fault_line(Cause.FIREWALL, f"{leg.place} {drops}", _accept(rule, traffic), hint)
 
 
 def _is_kube_proxy(rule: Rule | None) -> bool:

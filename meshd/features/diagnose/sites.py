@@ -102,5 +102,5 @@ def handler(cluster: Cluster) -> Handler:
 
 def _step(tables: Tables, alarm: Alarm) -> Step:
     name = tables.host_name(tables.me)
-    advice = alarm.advice if alarm.advice.startswith("on ") else f"on {name}, {alarm.advice}"
+    advice = alarm.advice if alarm.host else f"on {name}, {alarm.advice}"
     return Step(Cause.RELAY, "wrong", alarm.summary, name, advice, alarm.remedy)

@@ -30,8 +30,7 @@ REPLACED = AlarmKind("replaced-hosts", check="identity")
 
 log = structlog.get_logger()
 
-ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, names.CONTAINER_DEVICE))
-"""The prefixes by which endpoints' devices are recognised among the results of ``Reconciler.diff``."""
+ENDPOINT_PREFIXES = (names.VETH, names.PEER, names.CONTAINER_DEVICE)
 
 
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
@@ -67,16 +66,19 @@ async def forget_former_identities(cluster: Cluster) -> None:
         for before, now in replaced(cluster.members.values())
         if now.id == cluster.me and same_machine(cluster, before, now)
     ]
-    if not found:
-        return
-    stale = (await cluster.reconciler.diff())["stale"]
-    if any(each.what.startswith(ENDS_HERE) for each in stale):
+    if not found or await _has_stale_endpoint_device(cluster):
         return
     for before in found:
         log.warning("this host was reinstalled: forgetting its previous identity", id=text_id(before.id))
         await leave.forget(
             cluster, cluster.writer, cluster.clock, leave.ForgetRequest(text_id(before.id), fenced=True)
         )
+
+
+async def _has_stale_endpoint_device(cluster: Cluster) -> bool:
+    links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
+    devices = {LINK.named(name) for name in links if name.startswith(ENDPOINT_PREFIXES)}
+    return any((each.object, each.what) in devices for each in (await cluster.reconciler.diff())["stale"])
 
 
 def replaced_hosts_alarm(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm | None:

@@ -31,7 +31,7 @@ class Listeners:
                 sockets = _bind_both(address)
             except ConfigError as error:
                 alarm = NOT_LISTENING(
-                    f"some hosts cannot reach this one: {error.what.removesuffix('; nothing was started')}",
+                    f"some hosts cannot reach this one: {error.cause}",
                     f"stop the program that uses the port; ss -lpn 'sport = :{address.port}' shows it",
                 )
                 continue

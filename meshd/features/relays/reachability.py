@@ -107,13 +107,13 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
         summary += f": no direct one works, and neither does relaying through {_names(cluster, willing)}"
         ping = shell.meshctl("ping", min(map(cluster.host_name, peers)))
         if in_diagnosis:
-            hint = f"on {min(map(cluster.host_name, willing))}, check the firewall's forward chains, and run"
-            return NO_PATH(summary, hint, remedy=ping)
+            hint = "check the firewall's forward chains, and run"
+            return NO_PATH(summary, hint, remedy=ping, host=min(map(cluster.host_name, willing)))
         return NO_PATH(summary, "to find the cause, run", remedy=ping)
     if able:
         summary += f": no direct one works, and relaying is turned off on {_names(cluster, able)}"
-        hint = f"on {min(map(cluster.host_name, able))}, set [wireguard] relay = true, then"
-        return NO_PATH(summary, hint, remedy="meshctl reload")
+        hint = "set [wireguard] relay = true, then"
+        return NO_PATH(summary, hint, remedy="meshctl reload", host=min(map(cluster.host_name, able)))
     if reached:
         summary += f": no direct one works, and meshd on {_names(cluster, reached)} is too old to relay"
         return NO_PATH(summary, "upgrade meshd there")

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan import names
+from meshd.core.plan.changes.kinds import LINK
 from meshd.core.plan.objects import Finding
 from meshd.core.swim.members import Member
 from meshd.core.swim.suspicion import Suspicion
@@ -90,18 +91,12 @@ async def test_a_host_that_lives_has_left_or_was_elsewhere_has_no_successor(diff
 @pytest.mark.parametrize("named", [names.veth, names.peer, names.container_device])
 async def test_it_waits_until_nothing_of_the_one_befores_endpoints_is_left_in_the_kernel(named):
     _, old, new = reinstalled()
-    stale = [
-        Finding("link", "dev br-lan", "no record"),
-        Finding("link", f"dev {named(b'e' * 16)}", "no record"),
-    ]
-
-    async def diff():
-        return {"missing": [], "stale": stale, "foreign": []}
-
-    new.reconciler.diff = diff
+    new.kernel.links = dict.fromkeys(["br-lan", named(b"e" * 16)])
+    stale = new.reconciler.found["stale"]
+    stale += [Finding(*LINK.named(name), "no record") for name in new.kernel.links]
     await forget_former_identities(new)
     assert not new.forgotten
-    stale[:] = [Finding("link", "dev br-lan", "the bridge of an operator that nobody knows of any more")]
+    stale.pop()  # the container was adopted, and only an operator's bridge has no record
     await forget_former_identities(new)
     assert [*new.forgotten] == [old.me]
 
