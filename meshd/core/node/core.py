@@ -135,7 +135,6 @@ class Node:
         self.me = me
         self.store = store
         self.counters: Counter[str] = Counter()
-        self._rng = rng
         self._entropy = entropy
         own = Address.unpack(facts.address, facts.port)
         self.hello_schedule = HelloSchedule(own, seeds, rng, now, self._send_hello, self._hello_unanswered)

@@ -78,9 +78,9 @@ def roll_id(roll: Roll) -> bytes:
     return hashlib.blake2b(pack(fields), digest_size=ID_BYTES, person=b"meshd roll").digest()
 
 
-def roll_item(roll: Roll, writer: HostId, counter: int = 0) -> Item:
-    """Return the record of a roll. Pass a higher ``counter`` when the roll is signed again with a new key."""
-    return Item(Kind.ROLL, roll_id(roll), Version(0, counter, writer), roll)
+def roll_item(roll: Roll, writer: HostId) -> Item:
+    """Return the record of a roll."""
+    return Item(Kind.ROLL, roll_id(roll), Version(0, 0, writer), roll)
 
 
 def text(cluster: bytes, expelled: HostId, roll: bytes) -> bytes:

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 
-import msgspec
 import trio
+from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
 from meshd.core.plan.publish import Publication, stored_form
@@ -20,27 +20,16 @@ from meshd.system.agent.tables import Tables
 from meshd.system.agent.writer import RecordWriter
 
 
-async def record_namespace(
-    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, netns: str
-) -> None:
-    """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
-    await attachment(tables, writer, locks, endpoint_id, netns_path=netns)
-
-
 async def attachment(
     tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, **fields: object
 ) -> None:
     """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
-    if (before := tables.attachments.get(endpoint_id)) is None or _with_fields(before, fields) == before:
+    if (before := tables.attachments.get(endpoint_id)) is None or replace(before, **fields) == before:
         return
     async with locks.endpoint_lock(endpoint_id):
         item = tables.store.get(Kind.ATTACHMENT, endpoint_id)
         if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
-            await writer.commit([next_version(tables, writer, item, _with_fields(item.body, fields))])
-
-
-def _with_fields(body: Attachment, fields: Mapping[str, object]) -> Attachment:
-    return msgspec.structs.replace(body, **fields)
+            await writer.commit([next_version(tables, writer, item, replace(item.body, **fields))])
 
 
 async def publish_ports(
@@ -85,7 +74,7 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
                 return
             texts = tuple(map(str, stored_form(published)))
             if texts != item.body.published:
-                changed.append((item, msgspec.structs.replace(item.body, published=texts)))
+                changed.append((item, replace(item.body, published=texts)))
         if changed:
             await cluster.writer.commit(
                 [next_version(cluster, cluster.writer, item, body) for item, body in changed]
@@ -107,4 +96,4 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
-    await update(cluster, endpoint_id, lambda endpoint: msgspec.structs.replace(endpoint, **fields))
+    await update(cluster, endpoint_id, lambda endpoint: replace(endpoint, **fields))

@@ -287,7 +287,9 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
-    await amend.record_namespace(cluster, cluster.writer, cluster.locks, id_, SANDBOX_PREFIX + ask.SandboxKey)
+    await amend.attachment(
+        cluster, cluster.writer, cluster.locks, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey
+    )
     await ctx.dns_proxies.prepare(ask.SandboxKey)
     await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile

@@ -39,10 +39,9 @@ FILTERS = (
 # The keys of labels that are meant for meshd, including misspelt ones, which the daemon reports.
 FOR_MESHD = re.compile(r"\W*meshd(\.|[\W_]?(service|label))", re.IGNORECASE)
 RUNNING = ("running", "paused")  # the states of a container that has processes
-COMPOSE_SERVICE, COMPOSE_ONE_OFF = compose.SERVICE, compose.ONE_OFF
 COMPOSE_LABELS = (compose.SERVICE, compose.PROJECT)
 COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose 1.29 omits it for `compose run`
-COMPOSE_MARKS = {COMPOSE_HASH, COMPOSE_ONE_OFF}  # the labels that Compose sets on containers, but not images
+COMPOSE_MARKS = {COMPOSE_HASH, compose.ONE_OFF}  # the labels that Compose sets on containers, but not images
 # Limits on the labels passed on for one container. The daemon later applies stricter ones.
 LABELS_MAX, LABEL_MAX_CHARS = 64, 1024
 HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
@@ -336,7 +335,7 @@ def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dic
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
     # If Compose created the container, accept Compose's labels even if the image has the same ones, as images
     # built by Compose do. Only a container that Compose created has COMPOSE_MARKS of its own.
-    found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
+    found = {key: labels[key] for key in (*COMPOSE_LABELS, compose.ONE_OFF) if key in labels}
     found = found if COMPOSE_MARKS & own.keys() else {}
     return _limited(found | {key: value for key, value in own.items() if FOR_MESHD.match(key)})
 

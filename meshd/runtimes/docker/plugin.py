@@ -109,7 +109,6 @@ class CnmApi:
 
     def __init__(self, ctx: DockerContext, access: Access, *, log: Any = None) -> None:
         self._ctx = ctx
-        self.cluster = ctx.cluster
         self.access = access
         self._pools = PoolsAsked()
         self.log = log if log is not None else structlog.get_logger("meshd.cnm")

@@ -8,7 +8,8 @@ from meshd.core.plan.changes.ops import DelElement, DelLink, PutElement, SetFire
 from meshd.core.plan.elements import element
 from meshd.core.plan.publish import Publication
 from meshd.errors import Conflict, KernelError, NotFound
-from meshd.features.endpoints.amend import publish_ports, record_namespace, update
+from meshd.features.endpoints import amend
+from meshd.features.endpoints.amend import publish_ports, update
 from meshd.features.endpoints.detach import detach
 from meshd.model import Kind
 from meshd.system.kernel.host.sockets import Listener
@@ -47,7 +48,7 @@ async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
 
 async def test_the_namespace_is_noted_in_the_attachment_alone(host):
     was = host.store.get(Kind.ATTACHMENT, WEB)
-    await record_namespace(host, host.writer, host.locks, WEB, "docker:a")
+    await amend.attachment(host, host.writer, host.locks, WEB, netns_path="docker:a")
     body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
     assert host.disk.batches[-1] == [replace(was, version=version, body=body)]
 
@@ -55,8 +56,8 @@ async def test_the_namespace_is_noted_in_the_attachment_alone(host):
 async def test_what_changes_nothing_writes_nothing(host):
     host.disk.batches.clear()
     await rename(host, WEB, "web", ())
-    await record_namespace(host, host.writer, host.locks, WEB, "/run/netns/7")
-    await record_namespace(host, host.writer, host.locks, b"?" * 16, "/run/netns/7")
+    await amend.attachment(host, host.writer, host.locks, WEB, netns_path="/run/netns/7")
+    await amend.attachment(host, host.writer, host.locks, b"?" * 16, netns_path="/run/netns/7")
     await publish_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 

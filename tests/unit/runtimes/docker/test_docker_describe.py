@@ -12,7 +12,7 @@ from meshd.features.services.compose.declared import NOT_APPLIED
 from meshd.features.services.model import labelspec
 from meshd.model import UNKNOWN_NETNS, text_mac
 from meshd.runtimes.docker.describe import BAD_LABEL, Describer
-from meshd.runtimes.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, ContainerFacts
+from meshd.runtimes.docker.engine import ContainerFacts
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -57,8 +57,8 @@ def services(host):
 
 async def test_container_labels_join_those_of_the_driver_options_and_end_the_wait(host):
     container = await Container.on(host, "front", labels={"tier": "edge"})
-    await container.has({"meshd.label.app": "web", "meshd.label.tier": "any", COMPOSE_SERVICE: "web"})
-    assert container["front"].labels == ("app=web", f"{COMPOSE_SERVICE}=web", "tier=edge")
+    await container.has({"meshd.label.app": "web", "meshd.label.tier": "any", compose.SERVICE: "web"})
+    assert container["front"].labels == ("app=web", f"{compose.SERVICE}=web", "tier=edge")
     assert not container["front"].labels_pending
     assert not host.alarms
 
@@ -73,7 +73,7 @@ async def test_container_labels_join_those_of_the_driver_options_and_end_the_wai
         ({"meshd.service": "80,443"}, "'meshd.service=80,443': it has a comma", False),
         ({"meshd.service": "80"}, "start the label with the service's name", False),
         ({"meshd.service": "web 80".ljust(1024)}, "more than 1023 characters", False),
-        ({"meshd.service": "web", COMPOSE_ONE_OFF: "True"}, "names no port", False),
+        ({"meshd.service": "web", compose.ONE_OFF: "True"}, "names no port", False),
         ({"meshd.label.metrics.port": ":9100"}, "not a port number", False),
         ({"meshd.service": "web"}, "names no port", False),
         ({"meshd.service": "web 80 network=red"}, "not on network red", False),
@@ -117,7 +117,7 @@ async def test_an_endpoint_recovered_from_the_kernel_gets_its_name_and_labels_ba
 
 async def test_one_label_creates_the_service_on_each_network_and_publishes_it_once(host):
     container = await Container.on(host, "back", "front")
-    await container.has({"meshd.service": "80:8000 publish=8080:80 check=tcp", COMPOSE_SERVICE: "web"})
+    await container.has({"meshd.service": "80:8000 publish=8080:80 check=tcp", compose.SERVICE: "web"})
     assert {key: each.published for key, each in services(host).items()} == {
         ("back", "web"): (),
         ("front", "web"): ("8080:80/tcp",),
@@ -134,7 +134,7 @@ async def test_a_lan_address_does_not_keep_the_service_off_the_other_networks(ho
 
 async def test_a_one_off_container_is_no_backend(host):
     container = await Container.on(host, "front")
-    await container.has({"meshd.service": "80", COMPOSE_SERVICE: "web", COMPOSE_ONE_OFF: "True"})
+    await container.has({"meshd.service": "80", compose.SERVICE: "web", compose.ONE_OFF: "True"})
     assert (services(host), container["front"].aliases) == ({}, ())
     assert compose.origin(container["front"].labels) == ("", "web", True)
 
@@ -187,7 +187,7 @@ async def test_labels_outside_meshds_networks_are_reported_while_the_container_r
     describer, labels = Describer(host), {"meshd.service": "web 80"}
     await describer.apply([ContainerFacts("", labels=labels, container="c1", running="web1")])
     await describer.apply(
-        [ContainerFacts("e2", labels={COMPOSE_SERVICE: "db"}, container="c2", running="db")]
+        [ContainerFacts("e2", labels={compose.SERVICE: "db"}, container="c2", running="db")]
     )
     await describer.apply([ContainerFacts("", labels=labels, container="stopped")])
     describer.review()

@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.core.state import compose
 from meshd.runtimes.docker import engine, namesender
 from meshd.runtimes.docker.engine import ContainerFacts, Refused
 
@@ -151,8 +152,8 @@ def described(canned, monkeypatch, *, labels=None, image=None, events=(), **conf
         canned.answers["/events"] += json.dumps(event).encode() + b"\n"
 
 
-COMPOSED = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_HASH: "1"}
-ONE_OFF = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_ONE_OFF: "True"}
+COMPOSED = {compose.SERVICE: "web", engine.COMPOSE_HASH: "1"}
+ONE_OFF = {compose.SERVICE: "web", compose.ONE_OFF: "True"}
 
 
 @pytest.mark.parametrize(
@@ -161,7 +162,7 @@ ONE_OFF = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_ONE_OFF: "True"}
         ({"meshd.label.app": "web", "traefik.auth": "secret"}, {}, {"meshd.label.app": "web"}),
         ({"meshd.label.app": "db", "meshd.service": "80"}, {"meshd.label.app": "db", "meshd.service": "80"}, {}),
         ({"meshd.label.app": "web"}, {"meshd.label.app": "db"}, {"meshd.label.app": "web"}),
-        (COMPOSED, {engine.COMPOSE_SERVICE: "web"}, {engine.COMPOSE_SERVICE: "web"}),
+        (COMPOSED, {compose.SERVICE: "web"}, {compose.SERVICE: "web"}),
         (COMPOSED, COMPOSED, {}),
         (ONE_OFF, {}, ONE_OFF),
         (ONE_OFF, ONE_OFF, {}),
