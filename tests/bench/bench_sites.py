@@ -6,7 +6,6 @@ Without an argument, all four parts run, which takes about twenty minutes. Print
 """
 
 import argparse
-import json
 import random
 import statistics
 import tempfile
@@ -18,9 +17,9 @@ from pathlib import Path
 from benchlib import resident_mb, show
 from pairs import MESHD, Pair, compare
 
-from meshctl.lab import wires
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
+from tests.lab.costs import sent_bytes
 from tests.lab.labtools import Attached, released_package
 from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
 
@@ -98,12 +97,6 @@ def quiet(folder: Path, _: int) -> None:
         print(f"after {QUIET_S} s: suspicions and alarms: {complaints(*site.hosts)}; silent pairs: {silent}")
 
 
-def sent_bytes(site: Sites) -> int:
-    """Return the bytes that all hosts have sent, as the LAN's bridge ports count them."""
-    ports = json.loads(wires.ip("-n", site.lab.lan, "-s", "-j", "link", "show", "master", wires.LAN_BRIDGE))
-    return sum(port["stats64"]["rx"]["bytes"] for port in ports)
-
-
 def per_host(site: Sites, measure: Callable[[Host], float]) -> float:
     """Return the mean of a figure over the hosts."""
     return statistics.mean(map(measure, site.hosts))
@@ -126,9 +119,9 @@ def idle(folder: Path, _: int) -> None:
                 site.join(host, package=old)
             talk(*site.containers("blue"))
         time.sleep(30)
-        before = {name: sent_bytes(site) for name, site in labs.items()}
+        before = {name: sent_bytes(site.lab) for name, site in labs.items()}
         time.sleep(IDLE_S)
-        sent = {name: sent_bytes(site) - before[name] for name, site in labs.items()}
+        sent = {name: sent_bytes(site.lab) - before[name] for name, site in labs.items()}
         costs = {
             "bytes sent per second": {
                 name: sent[name] / IDLE_S / len(site.hosts) for name, site in labs.items()

@@ -75,7 +75,7 @@ def _lab_fixture(hosts: int):
     return lab
 
 
-lab1, lab2, lab3 = map(_lab_fixture, (1, 2, 3))
+lab1, lab2, lab3, lab4 = map(_lab_fixture, (1, 2, 3, 4))
 
 
 def _lab_name(request: pytest.FixtureRequest) -> str | None:

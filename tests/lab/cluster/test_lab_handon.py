@@ -3,7 +3,6 @@
 import itertools
 import json
 import shutil
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,13 +13,6 @@ from tests.support.advice import NOTICED_S
 from tests.support.safety import promise
 
 MOVES = 6
-
-
-@pytest.fixture(scope="module")
-def lab4(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    lab = Lab.up(4, tmp_path_factory.mktemp("lab4") / "lab")
-    yield lab
-    lab.down()
 
 
 _numbers = itertools.count(1)

@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -13,13 +12,6 @@ from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import reinstall
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture(scope="module")
-def lab4(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    lab = Lab.up(4, tmp_path_factory.mktemp("lab4") / "lab")
-    yield lab
-    lab.down()
 
 
 def empty(host: Host, like: Host | None = None) -> None:

@@ -10,9 +10,10 @@ from meshd.errors import Unavailable
 from meshd.features.addresses.space import fetch, fetch_ahead, prefetch_blocks, transfer
 from meshd.features.networks.networks import by_id, create_network, ensure_default_bridge
 from meshd.features.networks.removal import remove_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import BlockAsk
 from meshd.model import Endpoint, Item, Kind, Version
+from tests.support.operations import update_network
 from tests.unit.features.addresses.owners import (
     NET,
     SECOND,
@@ -116,9 +117,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
     one, two = blue(2)
     give(two, 8, 1)
     one.world.cut_off.add(two.me)
-    network = await update_network(
-        one, one.features.networks.grant_requests, "blue", NetworkUpdate(("10.2.0.0/24",))
-    )
+    network = await update_network(one, "blue", NetworkUpdate(("10.2.0.0/24",)))
     one.world.heal()
     await fetch(two, two.features.networks.grant_requests, NET)
     assert owned(two) == [(8, 1), (network.body.subnets[1].start + 224, 16)]

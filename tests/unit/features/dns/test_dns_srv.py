@@ -11,10 +11,11 @@ from meshd.core.state.readiness import Reach
 from meshd.features.dns import message
 from meshd.features.dns.zone import Client, Zone
 from meshd.features.networks import networks
-from meshd.features.services import drain, manage
+from meshd.features.services import manage
 from meshd.features.services.dnsnames import DnsNames
 from meshd.features.services.model.spec import ServiceRequest
 from tests.support.attaching import ask
+from tests.support.operations import set_draining
 from tests.support.world import World, attach
 
 
@@ -66,13 +67,7 @@ async def test_each_record_leads_to_one_backend_and_its_own_port(subnet, kind):
 async def test_a_draining_backend_loses_its_record_but_its_name_still_resolves():
     site, name = await Site().build(), "_80._tcp.web.blue.mesh.internal"
     before = site.ask(name)
-    await drain.set_draining(
-        site.host,
-        site.host.features.endpoints.propagation,
-        site.host.features.services.data_plane,
-        site.backends[0].id,
-        draining=True,
-    )
+    await set_draining(site.host, site.backends[0].id, draining=True)
     assert [*map(site.resolve, site.ask(name))] == [(site.ips[1], 8000)]
     assert {site.resolve(record)[0] for record in before} == {*site.ips}
 

@@ -12,8 +12,7 @@ from meshd.errors import Conflict
 from meshd.features.endpoints import adopt, hostaccess
 from meshd.features.endpoints.detach import detach_all
 from meshd.features.networks import networks
-from meshd.features.networks.ensure import ensure_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
 from meshd.system.agent.tunnels import Tunnels
 from tests.support.lost_records import (  # noqa: F401
@@ -31,6 +30,7 @@ from tests.support.lost_records import (  # noqa: F401
     run_on_both,
     told_by_peer,
 )
+from tests.support.operations import ensure_network, update_network
 from tests.support.server import PEER, member
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -46,9 +46,7 @@ async def test_each_network_gets_its_name_back_by_any_of_its_subnets(one, autoju
     async with one.up() as cluster:
         assert all(each.id.hex()[:8] in cluster.alarms["adopted"] for each in made)
         for request, on in sorted([(DUAL, made[0]), (RED, made[-1])], key=lambda it: it[1].network.id)[::-1]:
-            assert (await ensure_network(cluster, cluster.features.networks.cluster_lock, request))[
-                0
-            ].id == on.network.id
+            assert (await ensure_network(cluster, request))[0].id == on.network.id
 
 
 async def test_all_that_a_peer_knows_keep_their_records_and_who_ended_meanwhile_is_released(
@@ -230,10 +228,7 @@ async def test_subnets_that_were_added_to_several_networks_are_added_again(one, 
         one.save()
         for n, name in enumerate(("blue", "red", "blue", "red"), 5):
             await update_network(
-                cluster,
-                cluster.features.networks.grant_requests,
-                name,
-                NetworkUpdate(add_subnets=(f"10.{n}.0.0/24", f"fd00:{n}::/64")),
+                cluster, name, NetworkUpdate(add_subnets=(f"10.{n}.0.0/24", f"fd00:{n}::/64"))
             )
         await one.run(cluster, "web")
         wider = {id_: network.subnets for id_, network in cluster.networks.items()}
@@ -270,12 +265,7 @@ async def test_a_subnet_that_a_network_of_the_backup_has_is_not_added_and_the_st
         red = await networks.create_network(cluster, NetworkRequest("red", subnets=("10.2.0.0/24",)))
         one.save()
         await cluster.writer.commit([Item(red.kind, red.id, Version(9, 0, PEER), Removed("red"), dead=True)])
-        await update_network(
-            cluster,
-            cluster.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
-        )
+        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
         await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
@@ -287,20 +277,12 @@ async def test_a_network_gets_its_name_back_only_with_all_options_that_the_kerne
     await lose_network(one, asked)
     async with one.up() as cluster:
         with pytest.raises(Conflict, match="isolate-ports=yes, not allow=forwarding"):
-            await ensure_network(
-                cluster,
-                cluster.features.networks.cluster_lock,
-                replace(asked, options={"allow": "forwarding"}),
-            )
-        assert (await ensure_network(cluster, cluster.features.networks.cluster_lock, asked))[
-            0
-        ].body.options == asked.options
+            await ensure_network(cluster, replace(asked, options={"allow": "forwarding"}))
+        assert (await ensure_network(cluster, asked))[0].body.options == asked.options
 
 
 async def test_its_second_subnet_alone_gives_a_network_its_name_back(one, autojump_clock):
     web = await lose_network(one, DUAL)
     async with one.up() as cluster:
-        named, _ = await ensure_network(
-            cluster, cluster.features.networks.cluster_lock, replace(DUAL, subnets=DUAL.subnets[1:])
-        )
+        named, _ = await ensure_network(cluster, replace(DUAL, subnets=DUAL.subnets[1:]))
         assert (named.id, named.body.subnets) == (web.network.id, web.network.body.subnets)

@@ -17,13 +17,13 @@ from meshd.features.endpoints.abandoned import Abandoned
 from meshd.features.endpoints.detach import detach, detach_all, release
 from meshd.features.endpoints.records import next_version
 from meshd.features.networks import networks
-from meshd.features.networks.ensure import ensure_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.runtimes.docker import binding, ipam
 from meshd.runtimes.docker import driver as docker_driver
 from meshd.runtimes.docker.protocol import OfEndpoint, ReleaseAddress
 from tests.support.lost_records import BLUE, THERE, host, in_sync, lose_endpoint, lose_network
+from tests.support.operations import ensure_network, update_network
 from tests.support.server import PEER
 
 __all__ = ["host"]
@@ -55,18 +55,12 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
             networks.resolve(cluster, "blue")
         assert "(10.1.0.0/24), whose name was lost" in caught.value.hint
         with pytest.raises(Conflict, match="internal is no, not yes; nothing was changed"):
-            await ensure_network(
-                cluster, cluster.features.networks.cluster_lock, replace(asked, internal=True)
-            )
+            await ensure_network(cluster, replace(asked, internal=True))
         with pytest.raises(Conflict, match="encrypted=yes; nothing was changed"):
-            await ensure_network(
-                cluster, cluster.features.networks.cluster_lock, replace(BLUE, options={"encrypted": "yes"})
-            )
+            await ensure_network(cluster, replace(BLUE, options={"encrypted": "yes"}))
         with pytest.raises(Conflict, match="overlaps network adopted-"):
-            await ensure_network(
-                cluster, cluster.features.networks.cluster_lock, replace(BLUE, subnets=("10.1.0.0/25",))
-            )
-        named, new = await ensure_network(cluster, cluster.features.networks.cluster_lock, asked)
+            await ensure_network(cluster, replace(BLUE, subnets=("10.1.0.0/25",)))
+        named, new = await ensure_network(cluster, asked)
         assert (named.id, new) == (web.network.id, True)
         assert replace(named.body, created_ms=0, proof=b"", seen=()) == replace(
             web.network.body, created_ms=0, proof=b""
@@ -98,12 +92,7 @@ async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, aut
     async with host.up() as cluster:
         await networks.create_network(cluster, replace(BLUE, driver=driver))
         host.save()
-        wider = await update_network(
-            cluster,
-            cluster.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
-        )
+        wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
         web = await host.run(cluster, "web", ips=("10.2.0.9",))
     host.restore()
     if damaged:  # in its first record
@@ -122,12 +111,7 @@ async def test_a_subnet_that_others_may_know_is_kept_and_used_once_its_record_co
         await host.run(cluster, "db")
         host.save()
         await cluster.writer.commit([THERE])
-        await update_network(
-            cluster,
-            cluster.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
-        )
+        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
         grants = [*cluster.store.all(Kind.GRANT)]
         web = await host.run(cluster, "web", ips=("10.2.0.9",))
     host.restore()
@@ -419,12 +403,7 @@ async def test_subnets_of_both_families_are_added_again_with_their_gateways(host
         for n in (2, 3):
             more = (f"10.{n}.0.0/24", f"fd00:{n}::/64")
             gateways = (f"10.{n}.0.9", f"fd00:{n}::9")
-            wider = await update_network(
-                cluster,
-                cluster.features.networks.grant_requests,
-                "blue",
-                NetworkUpdate(add_subnets=more, gateways=gateways),
-            )
+            wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=more, gateways=gateways))
         await host.run(cluster, "web")
     host.restore()
     async with host.up() as cluster:
@@ -434,13 +413,6 @@ async def test_subnets_of_both_families_are_added_again_with_their_gateways(host
 async def test_labels_that_an_adopted_network_was_given_stay_when_it_gets_its_name(host, autojump_clock):
     web = await lose_network(host)
     async with host.up() as cluster:
-        await update_network(
-            cluster,
-            cluster.features.networks.grant_requests,
-            web.network.id.hex(),
-            NetworkUpdate(labels={"seen": "yes"}),
-        )
-        named, _ = await ensure_network(
-            cluster, cluster.features.networks.cluster_lock, replace(BLUE, labels={"team": "a"})
-        )
+        await update_network(cluster, web.network.id.hex(), NetworkUpdate(labels={"seen": "yes"}))
+        named, _ = await ensure_network(cluster, replace(BLUE, labels={"team": "a"}))
         assert named.body.labels == {"seen": "yes", "team": "a"}

@@ -14,10 +14,11 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Kind
 from meshd.system.agent.reconcile.schedule import DELETIONS_ASKED_S
 from tests.support.machine import Life, Machine, attaching, blue, blue_with_web
+from tests.support.operations import update_network
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 
@@ -35,12 +36,7 @@ async def removing(cluster):
 async def widening(cluster):
     (network,) = cluster.networks.values()
     if len(network.subnets) == 1:
-        await update_network(
-            cluster,
-            cluster.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate(add_subnets=("10.2.0.0/24",)),
-        )
+        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
 
 
 async def blue_with_the_host(cluster):

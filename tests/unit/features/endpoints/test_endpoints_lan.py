@@ -35,11 +35,6 @@ from tests.support.world import attach, free_counts
 from tests.unit.interleave import after, before, waits_for
 
 
-@pytest.fixture
-def autojump_clock():
-    return trio.testing.MockClock(autojump_threshold=0)
-
-
 async def test_an_endpoint_is_a_device_on_its_parent_with_its_own_mark_and_mac(autojump_clock):
     cluster = lab()
     network = await make(cluster)

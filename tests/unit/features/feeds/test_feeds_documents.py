@@ -10,13 +10,14 @@ from meshd.core.node.sync_status import ROLLED_BACK
 from meshd.errors import BadRequest, Forbidden, NotFound, Unavailable
 from meshd.features.feeds import documents
 from meshd.features.feeds.feature import CONTESTED
-from meshd.features.services import drain, manage
+from meshd.features.services import manage
 from meshd.features.services.model import labelspec, records, spec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Kind, text_id, text_ip
 from meshd.system.http.errors import WrongMethod
 from meshd.system.http.exchange import Request
 from tests.support.attaching import ask, made
+from tests.support.operations import set_draining
 from tests.support.world import World, attach
 
 HOST = "169.254.53.53"
@@ -83,9 +84,7 @@ async def test_a_route_leads_to_the_backends_that_take_connections(world):
     world.down.add(two.me)
     assert await routes(one) == {SHOP: urls(here)}
     world.down.discard(two.me)
-    await drain.set_draining(
-        one, one.features.endpoints.propagation, one.features.services.data_plane, here.id, draining=True
-    )
+    await set_draining(one, here.id, draining=True)
     await manage.update(
         one.features.services.ctx, "web", ServiceUpdate(https=("WWW.example.com", "shop.example.com"))
     )

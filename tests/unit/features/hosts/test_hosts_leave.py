@@ -29,10 +29,11 @@ from meshd.features.hosts.leave import (
     transfer,
 )
 from meshd.features.networks.networks import create_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from tests.support.cluster import BOOT
+from tests.support.operations import update_network
 from tests.support.single import ME, PEER, cluster
 from tests.support.world import World, attach
 from tests.unit.interleave import after, before
@@ -615,7 +616,7 @@ async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
 async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on():
     one, two = (world := World(2)).hosts
     made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
-    await update_network(one, one.features.networks.grant_requests, "red", NetworkUpdate(("10.3.0.0/24",)))
+    await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
     handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
     assert all(free_at(two, pseudo_network_id(network)) for network in made)

@@ -7,10 +7,10 @@ import trio
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.networks import ensure_default_bridge
 from meshd.features.networks.removal import remove_network
 from tests.support.cluster import BOOT
+from tests.support.operations import ensure_network
 from tests.support.world import World, attach, unsigned
 from tests.unit.features.addresses.owners import at_once, blue
 
@@ -20,36 +20,36 @@ NO_LOCKS = ("grants",)  # the capabilities of hosts that do not take turns
 
 async def test_the_same_again_is_the_same_network_on_every_host(autojump_clock):
     one, two = World(2).hosts
-    made, new = await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+    made, new = await ensure_network(one, BLUE)
     assert new
     for host in (one, two):
-        again, new = await ensure_network(host, host.features.networks.cluster_lock, BLUE)
+        again, new = await ensure_network(host, BLUE)
         assert (again.id, new) == (made.id, False)
     assert len(one.networks) == 1
 
 
 async def test_only_a_network_that_was_just_made_may_have_a_twin_that_is_waited_for(autojump_clock):
     one, two = World(2).hosts
-    await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+    await ensure_network(one, BLUE)
     for age_s, waits in ((59, True), (60, False)):
         one.world.time, began = 1000.0 + age_s, trio.current_time()
-        await ensure_network(two, two.features.networks.cluster_lock, BLUE)
+        await ensure_network(two, BLUE)
         assert (trio.current_time() > began) == waits
 
 
 async def test_another_network_of_that_name_is_refused_and_the_difference_named(autojump_clock):
     one, two = World(2).hosts
-    await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+    await ensure_network(one, BLUE)
     with pytest.raises(
         Conflict, match="network blue already exists with different settings: internal is no, not yes"
     ):
-        await ensure_network(two, two.features.networks.cluster_lock, NetworkRequest("blue", internal=True))
+        await ensure_network(two, NetworkRequest("blue", internal=True))
 
 
 async def test_a_name_that_always_exists_is_nobodys_to_make():
     (one,) = World(1).hosts
     with pytest.raises(BadRequest, match="reserved"):
-        await ensure_network(one, one.features.networks.cluster_lock, NetworkRequest("bridge", "bridge"))
+        await ensure_network(one, NetworkRequest("bridge", "bridge"))
 
 
 async def together(world, *requests):
@@ -58,7 +58,7 @@ async def together(world, *requests):
 
     async def ask(host, request):
         try:
-            found[host.name] = await ensure_network(host, host.features.networks.cluster_lock, request)
+            found[host.name] = await ensure_network(host, request)
         except Conflict as error:
             found[host.name] = error
 
@@ -87,9 +87,7 @@ async def test_whoever_asks_while_two_are_there_gets_the_one_that_stays(autojump
     async def ask():
         await trio.sleep(0.02)  # both are known by now
         for host in world.hosts:
-            late[host.name] = (
-                await ensure_network(host, host.features.networks.cluster_lock, NetworkRequest("blue"))
-            )[0].id
+            late[host.name] = (await ensure_network(host, NetworkRequest("blue")))[0].id
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
@@ -125,31 +123,29 @@ async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_mak
     one.alarms.suspend_allocation("its state was lost")
     assert (await ensure_default_bridge(one)).body.name == "bridge"
     with pytest.raises(Unavailable, match="no network can be created: its state was lost"):
-        await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+        await ensure_network(one, BLUE)
 
 
 async def test_two_callers_on_one_host_get_one_network_and_other_conflicts_stay_errors():
     (one,) = World().hosts
     first, second = await at_once(
-        ensure_network(one, one.features.networks.cluster_lock, BLUE),
-        ensure_network(one, one.features.networks.cluster_lock, BLUE),
+        ensure_network(one, BLUE),
+        ensure_network(one, BLUE),
     )
     assert (first[1], unsigned(second[0]), second[1]) == (True, first[0], False)
     with pytest.raises(Conflict, match="overlaps network blue"):
-        await ensure_network(
-            one, one.features.networks.cluster_lock, NetworkRequest("red", subnets=BLUE.subnets)
-        )
+        await ensure_network(one, NetworkRequest("red", subnets=BLUE.subnets))
     one.alarms.suspend_allocation("state lost")
-    assert await ensure_network(one, one.features.networks.cluster_lock, BLUE) == second
+    assert await ensure_network(one, BLUE) == second
 
 
 async def test_neither_the_default_bridge_nor_a_network_that_is_being_removed_is_taken_for_the_one():
     (one,) = blue(1, removing=True)
     await ensure_default_bridge(one)
     with pytest.raises(BadRequest, match="reserved"):
-        await ensure_network(one, one.features.networks.cluster_lock, NetworkRequest("bridge", "bridge"))
+        await ensure_network(one, NetworkRequest("bridge", "bridge"))
     with pytest.raises(Conflict, match="network blue is being removed"):
-        await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+        await ensure_network(one, BLUE)
 
 
 @pytest.mark.parametrize(
@@ -159,22 +155,22 @@ async def test_a_twin_is_waited_for_only_where_another_host_could_make_one(
     hosts, driver, waited, autojump_clock
 ):
     one, *_ = World(hosts).hosts
-    await ensure_network(one, one.features.networks.cluster_lock, NetworkRequest("blue", driver))
+    await ensure_network(one, NetworkRequest("blue", driver))
     one.world.time -= 60  # nor by a clock that is far behind the creator's
-    await ensure_network(one, one.features.networks.cluster_lock, NetworkRequest("blue", driver))
+    await ensure_network(one, NetworkRequest("blue", driver))
     assert trio.current_time() == waited
 
 
 async def test_a_host_removes_no_twin_that_it_did_not_make(autojump_clock):
     one, two = World(2).hosts
-    made, _ = await ensure_network(one, one.features.networks.cluster_lock, BLUE)
+    made, _ = await ensure_network(one, BLUE)
     twin = msgspec.structs.replace(made, id=bytes(16))
 
     async def arrives():
         await trio.sleep(0.01)
         two.take(twin)
 
-    assert await at_once(ensure_network(two, two.features.networks.cluster_lock, BLUE), arrives()) == [
+    assert await at_once(ensure_network(two, BLUE), arrives()) == [
         None,
         (twin, False),
     ]
@@ -188,5 +184,5 @@ async def test_a_network_that_is_removed_while_its_twin_is_waited_for_was_made_a
         await trio.sleep(0.01)
         return await remove_network(two, "blue")
 
-    removed, found = await at_once(ensure_network(one, one.features.networks.cluster_lock, BLUE), remove())
+    removed, found = await at_once(ensure_network(one, BLUE), remove())
     assert (unsigned(found[0]), found[1]) == (unsigned(removed), True)

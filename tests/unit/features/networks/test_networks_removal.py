@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from meshd.errors import InUse, NotFound
 from meshd.features.networks.networks import by_id, facts
 from meshd.features.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Endpoint, Kind, Version
+from tests.support.operations import update_network
 from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue
 
 
@@ -76,14 +77,9 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
 async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_that_this_host_knew():
     one, two = blue(2, V4, V6)
     for n in (2, 3):
-        before = await update_network(
-            one,
-            one.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate((f"10.{n}.0.0/24", f"fd00:{n}::/64")),
-        )
+        before = await update_network(one, "blue", NetworkUpdate((f"10.{n}.0.0/24", f"fd00:{n}::/64")))
     put_endpoint(one, one)
-    await update_network(two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"}))
+    await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
     await remove_network(two, "blue")
     await keep_if_in_use(one, one.writer, one.node, before)
     kept = two.store.get(Kind.NETWORK, NET)

@@ -20,10 +20,11 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks, removal
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import keep_if_in_use, remove_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import SubnetAsk
 from meshd.model import Forgotten, HostFacts, Item, Kind, Rank, Removed, Version, text_ip
 from tests.support.cluster import BOOT
+from tests.support.operations import update_network
 from tests.support.world import World, attach, unsigned
 from tests.unit.features.addresses.owners import NET, V4, V6, blue
 
@@ -48,9 +49,7 @@ async def test_any_host_adds_a_subnet_and_every_host_sees_it_with_its_blocks():
     world = World(3)
     one, two, three = world.hosts
     network = await made(world, "10.1.0.0/24", "fd00:1::/64")
-    item = await update_network(
-        two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24", gateways=("10.2.0.9",))
-    )
+    item = await update_network(two, "blue", more("10.2.0.0/24", gateways=("10.2.0.9",)))
     assert [s.gateway for s in networks.facts(item).subnets] == ["10.1.0.1", "fd00:1::1", "10.2.0.9"]
     for host in world.hosts:
         assert subnets(host) == ["10.1.0.0/24", "fd00:1::/64", "10.2.0.0/24"]
@@ -73,7 +72,7 @@ async def test_the_first_subnet_with_a_free_address_is_taken_and_an_address_pick
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/30")
-    await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+    await update_network(one, "blue", more("10.2.0.0/24"))
     first = await attach(two, ask())
     assert [text_ip(ip) for ip in first.endpoint.ips] == ["10.1.0.2"]
     second = await attach(two, ask(cookie=8))
@@ -90,9 +89,7 @@ async def test_what_a_newer_host_said_of_a_network_stays_when_this_one_changes_i
     new = msgspec.structs.replace
     newer = new(item.body, rest=("a field of the next version",))
     await one.writer.commit([new(item, version=item.version._replace(counter=1), body=newer)])
-    await update_network(
-        one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24", labels={"team": "x"})
-    )
+    await update_network(one, "blue", more("10.2.0.0/24", labels={"team": "x"}))
     assert one.store.get(item.kind, item.id).body.rest == newer.rest
 
 
@@ -140,9 +137,7 @@ async def test_what_cannot_be_done_is_refused_by_whoever_is_asked_with_nothing_c
     await create_network(world.hosts[1], NetworkRequest("red", subnets=("10.9.0.0/24",)))
     before = [dict(host.networks) for host in world.hosts]
     with pytest.raises(error) as caught:
-        await update_network(
-            world.hosts[asked], world.hosts[asked].features.networks.grant_requests, "blue", wanted
-        )
+        await update_network(world.hosts[asked], "blue", wanted)
     assert caught.value.what.startswith(line)
     assert [dict(host.networks) for host in world.hosts] == before
 
@@ -151,9 +146,7 @@ async def test_what_cannot_be_done_is_refused_by_whoever_is_asked_with_nothing_c
 async def test_what_is_only_a_name_is_not_changed(name):
     (host,) = World().hosts
     with pytest.raises(BadRequest, match=f"network {name} cannot be changed"):
-        await update_network(
-            host, host.features.networks.grant_requests, name, NetworkUpdate(labels={"a": "b"})
-        )
+        await update_network(host, name, NetworkUpdate(labels={"a": "b"}))
 
 
 async def test_without_the_networks_creator_no_subnet_is_added_and_it_is_named():
@@ -161,9 +154,7 @@ async def test_without_the_networks_creator_no_subnet_is_added_and_it_is_named()
     await made(world, "10.1.0.0/24")
     world.down.add(world.hosts[0].me)
     with pytest.raises(Unavailable) as caught:
-        await update_network(
-            world.hosts[1], world.hosts[1].features.networks.grant_requests, "blue", more("10.2.0.0/24")
-        )
+        await update_network(world.hosts[1], "blue", more("10.2.0.0/24"))
     assert (
         caught.value.what
         == "host host1, which adds subnets to network blue, is not alive; nothing was changed"
@@ -184,8 +175,8 @@ async def test_the_successor_of_a_forgotten_creator_adds_subnets_in_its_name_who
         host.take(forgotten(gone.me, others[0].me))
     successor = world.named(gone.grants.successors(network.id)[0])
     other = next(host for host in others if host is not successor)
-    await update_network(other, other.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
-    await update_network(successor, successor.features.networks.grant_requests, "blue", more("10.3.0.0/24"))
+    await update_network(other, "blue", more("10.2.0.0/24"))
+    await update_network(successor, "blue", more("10.3.0.0/24"))
     for host in others:
         assert subnets(host) == ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24"]
         assert not host.grants.invalid
@@ -205,9 +196,9 @@ async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did(aut
     two.take(forgotten(one.me, two.me))
     two.knows(b"p" * 16, Rank.ALIVE, two.members[one.me].facts)  # a peer that it has not compared with yet
     with pytest.raises(Unavailable, match="not been taken over yet"):
-        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
-    await update_network(one, one.features.networks.grant_requests, "blue", more("10.3.0.0/24"))
+    await update_network(one, "blue", more("10.3.0.0/24"))
     assert subnets(one) == ["10.1.0.0/24", "10.3.0.0/24"], "the creator knows what it did itself"
 
 
@@ -221,7 +212,7 @@ async def test_a_network_whose_creator_and_successors_were_forgotten_gets_no_mor
     with pytest.raises(
         Conflict, match="which created network blue, was forgotten, and so were its successors"
     ) as caught:
-        await update_network(left, left.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(left, "blue", more("10.2.0.0/24"))
     assert "another network" in caught.value.hint
 
 
@@ -231,7 +222,7 @@ async def test_what_only_the_creator_knows_to_overlap_it_refuses_with_its_reason
     await made(world, "10.1.0.0/24")
     await create_network(one, NetworkRequest("lan", "bridge", subnets=("10.2.0.0/24",)))
     with pytest.raises(Conflict) as caught:
-        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(two, "blue", more("10.2.0.0/24"))
     assert caught.value.what == (
         "host host1, which adds this network's subnets, refuses: subnet 10.2.0.0/24 overlaps network lan (10.2.0.0/24)"
     )
@@ -243,10 +234,10 @@ async def test_a_lost_answer_is_asked_for_again_and_the_subnet_is_added_once():
     network = await made(world, "10.1.0.0/24")
     world.gossip, two.drop_answers = False, True
     with pytest.raises(Unavailable):
-        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
     two.drop_answers = False
-    await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+    await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
     other = await grant_or_refuse(
         one.features.addresses.ctx, two.me, SubnetAsk(3, network.id, ("10.2.0.0/24",), ("10.2.0.77",))
@@ -274,16 +265,14 @@ async def test_a_host_that_lost_its_state_adds_no_subnet():
     await made(world, "10.1.0.0/24")
     one.alarms.suspend_allocation("state lost")
     with pytest.raises(Conflict, match="no subnet can be added: state lost"):
-        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(two, "blue", more("10.2.0.0/24"))
 
 
 async def test_a_bridge_network_grows_on_its_own_host():
     world = World(2)
     one, _ = world.hosts
     await create_network(one, NetworkRequest("lan", "bridge", subnets=("10.1.0.0/30",)))
-    await update_network(
-        one, one.features.networks.grant_requests, "lan", more("10.2.0.0/24", labels={"a": "b"})
-    )
+    await update_network(one, "lan", more("10.2.0.0/24", labels={"a": "b"}))
     assert subnets(one, "lan") == ["10.1.0.0/30", "10.2.0.0/24"]
     assert networks.facts(networks.resolve(one, "lan")).labels == {"a": "b"}
     given = [(await attach(one, ask("lan", cookie))).endpoint.ips[0] for cookie in (1, 2)]
@@ -297,9 +286,7 @@ async def test_a_host_restored_from_an_old_disk_gives_no_version_twice():
     restored.take(network)
     restored.world.time += 60
     written = [
-        await update_network(
-            host, host.features.networks.grant_requests, "blue", NetworkUpdate(labels={"from": label})
-        )
+        await update_network(host, "blue", NetworkUpdate(labels={"from": label}))
         for host, label in ((before, "before"), (restored, "after"))
     ]
     assert before.me == restored.me
@@ -310,12 +297,7 @@ async def test_labels_are_set_replaced_and_removed_by_any_host():
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/24", labels={"a": "1", "b": "2", "d": "4", "e": "5"})
-    await update_network(
-        two,
-        two.features.networks.grant_requests,
-        "blue",
-        NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")),
-    )
+    await update_network(two, "blue", NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")))
     for host in (one, two):
         assert networks.facts(networks.resolve(host, "blue")).labels == {"a": "3", "c": "", "d": "4"}
 
@@ -326,7 +308,7 @@ async def test_the_same_change_again_is_no_error(driver):
     await create_network(one, NetworkRequest("blue", driver, subnets=("10.1.0.0/24",), labels={"a": "1"}))
     wanted = more("10.2.0.0/24", gateways=("10.2.0.9",), labels={"b": "2"}, remove_labels=("a",))
     for host in (one, one, two if driver == "overlay" else one):
-        await update_network(host, host.features.networks.grant_requests, "blue", wanted)
+        await update_network(host, "blue", wanted)
         network = networks.facts(networks.resolve(host, "blue"))
         assert ([subnet.cidr for subnet in network.subnets], network.labels) == (
             ["10.1.0.0/24", "10.2.0.0/24"],
@@ -340,9 +322,7 @@ async def test_a_removal_wins_over_an_update_that_the_remover_never_saw():
     network = await made(world, "10.1.0.0/24")
     world.cut_off.add(two.me)
     for number in range(5):
-        await update_network(
-            two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"n": str(number)})
-        )
+        await update_network(two, "blue", NetworkUpdate(labels={"n": str(number)}))
     await remove_network(one, "blue")
     world.heal()
     assert [network.id in host.networks for host in (one, two)] == [False, False]
@@ -355,7 +335,7 @@ async def test_hosts_that_keep_a_removed_network_agree_on_it_though_one_had_not_
     for host in (one, two):
         await attach(host, ask())
     world.cut_off.update({two.me, three.me})
-    await update_network(two, two.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"}))
+    await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
     before = [host.store.get(network.kind, network.id) for host in (one, two)]
     world.heal()
     world.gossip = False
@@ -375,7 +355,7 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
     world = World(2)
     one, two = world.hosts
     network = await made(world, "10.1.0.0/24")
-    await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+    await update_network(one, "blue", more("10.2.0.0/24"))
     commit = two.writer.commit
 
     async def and_then_the_removal_comes(items, forget=()):
@@ -410,9 +390,7 @@ def test_no_address_is_given_twice_whoever_adds_subnets_in_whatever_partition(se
             action = rng.random()
             try:
                 if action < 0.3:
-                    await update_network(
-                        host, host.features.networks.grant_requests, "blue", more(rng.choice(POOLS))
-                    )
+                    await update_network(host, "blue", more(rng.choice(POOLS)))
                 elif action < 0.8:
                     cookie += 1
                     wish = (f"10.{rng.randint(1, 3)}.0.{rng.randint(1, 14)}",) if rng.random() < 0.3 else ()
@@ -442,9 +420,7 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     await one.writer.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
     await keep_if_in_use(one, one.writer, one.node, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
-        await update_network(
-            one, one.features.networks.grant_requests, "blue", NetworkUpdate(labels={"a": "b"})
-        )
+        await update_network(one, "blue", NetworkUpdate(labels={"a": "b"}))
 
 
 async def test_labels_that_are_set_at_once_on_one_host_are_all_kept():
@@ -455,7 +431,6 @@ async def test_labels_that_are_set_at_once_on_one_host_are_all_kept():
             nursery.start_soon(
                 update_network,
                 one,
-                one.features.networks.grant_requests,
                 "blue",
                 NetworkUpdate(labels={key: "x"}),
             )
@@ -469,7 +444,7 @@ async def test_subnets_that_are_added_at_once_are_counted_one_after_the_other(dr
 
     async def add(cidr):
         with suppress(BadRequest):
-            await update_network(one, one.features.networks.grant_requests, "blue", more(cidr))
+            await update_network(one, "blue", more(cidr))
 
     async with trio.open_nursery() as nursery:
         for n in range(3):
@@ -489,30 +464,21 @@ async def test_only_a_bridges_new_subnet_waits_for_the_kernel(driver, wanted, se
     (one,) = World().hosts
     await made(one.world, "10.1.0.0/24", driver=driver)
     one.reconciler.settles = 0
-    await update_network(one, one.features.networks.grant_requests, "blue", wanted)
+    await update_network(one, "blue", wanted)
     assert one.reconciler.settles == settles
 
 
 async def test_what_is_there_is_not_written_again_and_a_gateway_left_open_may_be_any():
     (one,) = World().hosts
     network = await made(one.world, "10.1.0.0/24", gateways=("10.1.0.9",), labels={"a": "b"})
-    assert (
-        unsigned(
-            await update_network(
-                one, one.features.networks.grant_requests, "blue", more("10.1.0.0/24", labels={"a": "b"})
-            )
-        )
-        == network
-    )
+    assert unsigned(await update_network(one, "blue", more("10.1.0.0/24", labels={"a": "b"}))) == network
     assert len(one.disk.batches) == 1
 
 
 async def test_a_bad_label_keeps_the_subnet_from_being_added():
     (one,) = blue(1)
     with pytest.raises(BadRequest):
-        await update_network(
-            one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24", labels={"": "x"})
-        )
+        await update_network(one, "blue", more("10.2.0.0/24", labels={"": "x"}))
     assert one.disk.batches == []
 
 
@@ -526,15 +492,13 @@ async def test_the_version_of_new_labels_is_the_clocks_above_the_last_and_below_
     one, two = blue(2)
     two.take(msgspec.structs.replace(networks.by_id(two, NET), version=Version(0, before, one.me)))
     two.clock.wall_ms = lambda: clock_s * 1000
-    assert (
-        await update_network(two, two.features.networks.grant_requests, "blue", more(labels={"a": "b"}))
-    ).version == Version(0, after, two.me)
+    assert (await update_network(two, "blue", more(labels={"a": "b"}))).version == Version(0, after, two.me)
 
 
 async def test_new_labels_do_not_write_added_subnets_into_the_record():
     (one,) = blue(1)
     for wanted in (more("10.2.0.0/24"), more(labels={"a": "b"})):
-        await update_network(one, one.features.networks.grant_requests, "blue", wanted)
+        await update_network(one, "blue", wanted)
     assert subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
 
 
@@ -546,7 +510,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
 
     async def refused():
         with pytest.raises(Conflict, match="network blue was removed meanwhile"):
-            await update_network(one, one.features.networks.grant_requests, "blue", wanted)
+            await update_network(one, "blue", wanted)
 
     async with trio.open_nursery() as nursery, one.locks.network_create_lock:
         nursery.start_soon(refused)
@@ -558,7 +522,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
 async def test_no_subnet_is_added_before_the_creator_is_known():
     (one,) = blue(1, granted=False)
     with pytest.raises(Unavailable, match="does not know yet which host created network blue"):
-        await update_network(one, one.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(one, "blue", more("10.2.0.0/24"))
 
 
 @pytest.mark.parametrize("granted", [True, False])
@@ -586,7 +550,7 @@ async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share
 async def test_subnets_of_both_families_are_added_together_and_are_the_same_again_only_in_both():
     one, two = blue(2, V4, V6)
     pair, gateways = ("10.2.0.0/24", "fd00:2::/64"), ("10.2.0.9", "fd00:2::9")
-    await update_network(two, two.features.networks.grant_requests, "blue", more(*pair, gateways=gateways))
+    await update_network(two, "blue", more(*pair, gateways=gateways))
     assert [(each.cidr, each.gateway) for each in two.networks[NET].subnets[2:]] == [
         *zip(pair, gateways, strict=True)
     ]
@@ -594,13 +558,9 @@ async def test_subnets_of_both_families_are_added_together_and_are_the_same_agai
         await grant_or_refuse(one.features.addresses.ctx, two.me, SubnetAsk(1, NET, pair, gateways))
     ).grants == (one.disk.batches[0][0],)
     with pytest.raises(Conflict, match="its gateway is fd00:2::9, not fd00:2::8"):
-        await update_network(
-            two, two.features.networks.grant_requests, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8"))
-        )
+        await update_network(two, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8")))
     with pytest.raises(Conflict, match="overlaps network blue"):
-        await update_network(
-            two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24", "fd00:3::/64")
-        )
+        await update_network(two, "blue", more("10.2.0.0/24", "fd00:3::/64"))
 
 
 async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to_no_other():
@@ -610,7 +570,7 @@ async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to
         await create_network(one, NetworkRequest("red", subnets=(V4.cidr,)))
     await create_network(one, NetworkRequest("red"))
     with pytest.raises(Conflict, match="overlaps network blue"):
-        await update_network(one, one.features.networks.grant_requests, "red", more(V4.cidr))
+        await update_network(one, "red", more(V4.cidr))
 
 
 async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
@@ -618,30 +578,18 @@ async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
     one.world.down.add(one.me)
     two.knows(one.me, Rank.LEFT, two.members[one.me].facts)
     with pytest.raises(Unavailable, match="host1, which adds subnets"):
-        await update_network(two, two.features.networks.grant_requests, "blue", more("10.2.0.0/24"))
+        await update_network(two, "blue", more("10.2.0.0/24"))
 
 
 async def test_a_label_that_is_removed_and_set_at_once_is_set_and_the_last_one_can_go():
     (one,) = blue(1, labels={"a": "1"})
     for labels in ({"a": "2"}, {}):
-        changed = await update_network(
-            one,
-            one.features.networks.grant_requests,
-            "blue",
-            NetworkUpdate(labels=labels, remove_labels=("a",)),
-        )
+        changed = await update_network(one, "blue", NetworkUpdate(labels=labels, remove_labels=("a",)))
         assert changed.body.labels == labels
 
 
 async def test_the_labels_that_are_there_count_towards_what_a_record_holds():
     (one,) = blue(1, labels={f"k{number}": "" for number in range(64)})
     with pytest.raises(BadRequest):
-        await update_network(
-            one, one.features.networks.grant_requests, "blue", NetworkUpdate(labels={"new": ""})
-        )
-    await update_network(
-        one,
-        one.features.networks.grant_requests,
-        "blue",
-        NetworkUpdate(labels={"new": ""}, remove_labels=("k0",)),
-    )
+        await update_network(one, "blue", NetworkUpdate(labels={"new": ""}))
+    await update_network(one, "blue", NetworkUpdate(labels={"new": ""}, remove_labels=("k0",)))

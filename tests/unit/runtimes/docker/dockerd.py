@@ -10,6 +10,7 @@ from meshd.model import text_ip
 from meshd.runtimes.docker.plugin import CnmApi
 from meshd.system.http.credentials import Access, Peer
 from meshd.system.http.exchange import Request
+from tests.support.api_site import Log
 from tests.support.lan import FakeLan
 from tests.support.world import World
 
@@ -19,15 +20,6 @@ NET, NET2 = "a1b2c3d4e5f6" + "0" * 52, "b1b2c3d4e5f6" + "0" * 52
 EP, EP2, EP3 = "e" * 64, "f" * 64, "d" * 64
 GENERIC = "com.docker.network.generic"
 GATEWAY = {"RequestAddressType": "com.docker.network.gateway"}
-
-
-class Log:
-    def __init__(self):
-        self.lines = []
-
-    def info(self, event, **fields):
-        assert event == "audit"
-        self.lines.append(fields)
 
 
 class Engine:

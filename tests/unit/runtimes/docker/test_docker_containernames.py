@@ -30,11 +30,6 @@ from tests.support.world import World, attach
 NET, EP = "n" * 64, "e" * 64
 
 
-@pytest.fixture
-def autojump_clock():
-    return trio.testing.MockClock(autojump_threshold=0)
-
-
 class Engine:
     """``containers``: id -> what inspect shows; None: it never answers. Events are what ``tell`` sends."""
 
@@ -121,6 +116,17 @@ async def site():
             nursery.cancel_scope.cancel()
 
 
+def new_reader(cluster):
+    return ContainerNames(
+        cluster,
+        cluster.features.endpoints.ctx,
+        cluster.features.dns.resolver,
+        cluster.features.endpoints.propagation,
+        cluster.features.services.service_table,
+        cluster.features.policy.policies,
+    )
+
+
 def named(cluster):
     (endpoint,) = cluster.endpoints.values()
     return endpoint.name, endpoint.aliases
@@ -154,16 +160,7 @@ async def test_what_a_running_container_is_called(container, result):
     async with site() as (cluster, engine, nursery):
         engine.containers["c1"] = container
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: "/containers/c1/json" in engine.asked)
         engine.tell("container", "gone")  # what comes later is seen after it
         await until(lambda: "/containers/gone/json" in engine.asked)
@@ -173,16 +170,7 @@ async def test_what_a_running_container_is_called(container, result):
 async def test_events_name_what_starts_is_connected_or_renamed():
     async with site() as (cluster, engine, nursery):
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: "/containers/json" in engine.asked)
         engine.containers["c1"] = shown("/web")
         engine.tell("network", "c1")
@@ -200,16 +188,7 @@ async def test_events_name_what_starts_is_connected_or_renamed():
 async def test_who_ends_it_while_the_engine_does_not_answer_leaves_no_stream_behind():
     async with site() as (cluster, engine, nursery):
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await trio.testing.wait_all_tasks_blocked()
         engine.hangs = True
         engine.tell("container", "c1", name="web")
@@ -222,29 +201,13 @@ async def test_a_container_that_the_engine_is_stuck_with_keeps_no_other_from_its
     async with site() as (cluster, engine, nursery):
         engine.containers = {"stuck": None, "c1": shown("/web")}
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: named(cluster)[0] == "web")
 
 
 async def test_an_engine_that_is_away_or_breaks_off_is_followed_again(autojump_clock):
     async with site() as (cluster, engine, nursery):
-        names = ContainerNames(
-            cluster,
-            cluster.features.endpoints.ctx,
-            cluster.features.dns.resolver,
-            cluster.features.endpoints.propagation,
-            cluster.features.services.service_table,
-            cluster.features.policy.policies,
-        )
+        names = new_reader(cluster)
         nursery.start_soon(names.run)
         await trio.sleep(2 * containernames.RETRY_S)
         assert cluster.alarms == {}  # a restart of the engine raises no alarm
@@ -262,16 +225,7 @@ async def test_an_answer_that_is_none_ends_nothing(autojump_clock, listing):
         engine.listing = listing
         engine.containers["c1"] = shown("/web")
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: engine.asked.count("/containers/json") > 1)
         engine.listing = None
         await until(lambda: named(cluster)[0] == "web")
@@ -289,16 +243,7 @@ async def test_a_socket_that_is_closed_to_the_daemon_is_told_with_what_to_do(
             raise PermissionError(number, "Permission denied")
 
         monkeypatch.setattr(trio, "open_unix_socket", refused)  # root may open any
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: cluster.alarms)
         assert "turn off [docker] names instead: sed -i" in cluster.alarms["docker-names"]
         monkeypatch.setattr(trio, "open_unix_socket", open_)
@@ -325,16 +270,7 @@ async def test_an_endpoint_that_cannot_be_named_keeps_no_other_of_its_container_
         both["NetworkSettings"]["Networks"]["red"] = {"EndpointID": "f" * 64}
         engine.containers["c1"] = both
         await nursery.start(engine.serve)
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await until(lambda: cluster.endpoints[second.id].name == "web")
         assert cluster.endpoints[first].name == EP[:12]
 
@@ -356,16 +292,7 @@ async def test_without_the_setting_a_program_of_its_own_reads_the_names_once_the
 
         nursery.start_soon(program)
         async with trio.open_nursery() as daemon:
-            daemon.start_soon(
-                ContainerNames(
-                    cluster,
-                    cluster.features.endpoints.ctx,
-                    cluster.features.dns.resolver,
-                    cluster.features.endpoints.propagation,
-                    cluster.features.services.service_table,
-                    cluster.features.policy.policies,
-                ).run
-            )
+            daemon.start_soon(new_reader(cluster).run)
             await until(lambda: named(cluster) == ("web", ("www",)))
             engine.containers["c1"] = shown("/later")
             engine.tell("container", "c1")
@@ -410,16 +337,7 @@ async def test_the_sender_is_asked_again_after_any_trouble(autojump_clock, sende
     sender += [trouble, WEB.rjust(201)]
     async with site() as (cluster, _, nursery):
         cluster.settings = config.Settings()
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await trio.testing.wait_all_tasks_blocked()
         assert (len(sender), cluster.alarms) == (1, {})
         await trio.sleep(11)
@@ -431,16 +349,7 @@ async def test_names_are_read_at_the_start_where_any_endpoint_is_dockers(mock_cl
     async with site() as (cluster, _, nursery):
         cluster.settings = config.Settings()
         await attach(cluster, AttachRequest("blue", Netns(7, BOOT), name="by-hand"))
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await trio.testing.wait_all_tasks_blocked()
         assert {each.name for each in cluster.endpoints.values()} == {"web", "by-hand"}
 
@@ -449,14 +358,7 @@ async def test_names_are_read_once_docker_has_an_endpoint_and_given_to_its_own_a
     sender.append(b'[{"endpoint":"ended"}]\n' + WEB)
     (cluster,) = World().hosts
     await networks.create_network(cluster, NetworkRequest("blue"))
-    names = ContainerNames(
-        cluster,
-        cluster.features.endpoints.ctx,
-        cluster.features.dns.resolver,
-        cluster.features.endpoints.propagation,
-        cluster.features.services.service_table,
-        cluster.features.policy.policies,
-    )
+    names = new_reader(cluster)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(names.run)
         await trio.sleep(60)
@@ -487,16 +389,7 @@ async def test_a_unit_that_cannot_be_reached_raises_an_alarm_until_it_answers(
     sender += [trouble] * 100
     async with site() as (cluster, _, nursery):
         cluster.settings = config.Settings()
-        nursery.start_soon(
-            ContainerNames(
-                cluster,
-                cluster.features.endpoints.ctx,
-                cluster.features.dns.resolver,
-                cluster.features.endpoints.propagation,
-                cluster.features.services.service_table,
-                cluster.features.policy.policies,
-            ).run
-        )
+        nursery.start_soon(new_reader(cluster).run)
         await trio.sleep(9)
         assert cluster.alarms == {}
         await trio.sleep(55)
@@ -508,14 +401,7 @@ async def test_a_unit_that_cannot_be_reached_raises_an_alarm_until_it_answers(
 
 async def test_an_engine_that_stays_away_raises_an_alarm_only_while_docker_has_endpoints(autojump_clock):
     async with site() as (cluster, engine, nursery):
-        names = ContainerNames(
-            cluster,
-            cluster.features.endpoints.ctx,
-            cluster.features.dns.resolver,
-            cluster.features.endpoints.propagation,
-            cluster.features.services.service_table,
-            cluster.features.policy.policies,
-        )
+        names = new_reader(cluster)
         nursery.start_soon(names.run)
         await trio.sleep(30)
         assert f"{engine.path}: No such file or directory; start Docker" in cluster.alarms["docker-names"]

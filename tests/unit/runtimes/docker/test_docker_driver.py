@@ -922,9 +922,6 @@ async def test_an_internal_network_publishes_nothing():
 
 
 # --- the LAN itself -------------------------------------------------------------------------------------------
-@pytest.fixture
-def autojump_clock():
-    return trio.testing.MockClock(autojump_threshold=0)
 
 
 async def test_on_a_macvlan_network_an_address_that_a_stranger_has_is_passed_over_before_docker_hears_it(

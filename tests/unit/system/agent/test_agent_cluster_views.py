@@ -9,7 +9,7 @@ from meshd.config import TOMBSTONES_MIN, parse
 from meshd.core.plan import tunnel
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks.networks import create_network
-from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
@@ -28,6 +28,7 @@ from meshd.model import (
 )
 from meshd.system.agent.cluster import cluster_id
 from tests.support.events import NET, endpoint, events
+from tests.support.operations import update_network
 from tests.support.single import FACTS, ME, OTHER, PEER, SUBNET, cluster
 from tests.support.world import World
 from tests.unit.steps import Steps
@@ -95,9 +96,7 @@ async def test_the_kernel_follows_only_those_facts_of_a_host_that_it_holds(clust
 async def test_a_subnet_is_added_once_all_its_grants_have_come(cluster, told, root_last):
     (creator,) = World().hosts
     await create_network(creator, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
-    await update_network(
-        creator, creator.features.networks.grant_requests, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",))
-    )
+    await update_network(creator, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
     (network,) = creator.store.all(Kind.NETWORK)
     hear(
         cluster,

@@ -20,10 +20,10 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.endpoints.views import LISTED_AT_ONCE
 from meshd.features.networks import networks
 from meshd.features.networks import views as network_views
-from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.removal import finish_removals, on_endpoint_gone
 from meshd.model import Attachment, Endpoint, Item, Kind, Released, Version
 from tests.support.cluster import BOOT
+from tests.support.operations import ensure_network
 from tests.support.world import World, attach
 
 pytestmark = pytest.mark.slow
@@ -203,11 +203,11 @@ async def visits_of_a_new_network(others, request):
     (host,) = World().hosts
     host.networks, host.claims = CountedCatalog(), CountedClaims()
     for number in range(others):
-        await ensure_network(host, host.features.networks.cluster_lock, NetworkRequest(f"net{number}"))
+        await ensure_network(host, NetworkRequest(f"net{number}"))
     host.networks.visited = host.claims.visited = 0
     with pytest.MonkeyPatch.context() as without:
         without.setattr(host.store, "live", None)
-        made, _ = await ensure_network(host, host.features.networks.cluster_lock, request)
+        made, _ = await ensure_network(host, request)
         network_views.network(host, made)
         network_views.named_network(host, made.id.hex())
     return host.networks.visited, host.claims.visited

@@ -16,6 +16,7 @@ from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.successors import appointment_grant, successor_of_forgotten, transfers
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
+from tests.support.layout import book_of
 
 NET = b"N" * 16
 A, B, C, D, E = HOSTS = tuple(bytes([letter]) * 16 for letter in b"ABCDE")
@@ -23,13 +24,6 @@ SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.
 GENESIS = Grant(NET, 0, 16, A, A, NO_PARENT, (D, E))
 TO_B = Grant(NET, 8, 4, B, A, grant_id(GENESIS))
 TO_C = Grant(NET, 8, 1, C, B, grant_id(TO_B))
-
-
-def book_of(*grants):
-    book = GrantBook()
-    for grant in grants:
-        assert book.add(grant_item(grant))
-    return book
 
 
 def watched(me, book, *grants):

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from meshd.core.state.addresses.grants import Block, GrantBook, Quarantine, grant_id, grant_item
 from meshd.model import NO_PARENT, Grant, Item, Kind, Version
+from tests.support.layout import book_of
 
 NET, OTHER = b"N" * 16, b"O" * 16
 A, B, C, D = (bytes([letter]) * 16 for letter in b"ABCD")
@@ -20,13 +21,6 @@ def child(parent, start, size, owner, donor=None):
     return Grant(
         parent.network, start, size, owner, parent.owner if donor is None else donor, grant_id(parent)
     )
-
-
-def book_of(*grants):
-    book = GrantBook()
-    for grant in grants:
-        assert book.add(grant_item(grant))
-    return book
 
 
 def owners(book, network=NET):

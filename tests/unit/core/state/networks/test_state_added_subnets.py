@@ -7,13 +7,13 @@ import msgspec
 import pytest
 
 from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis
-from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
+from meshd.core.state.addresses.grants import grant_id, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks.added_subnets import V4_START, plan_addition, space_size, with_added_subnets
 from meshd.core.state.networks.subnets import parse_subnets
 from meshd.errors import BadRequest
 from meshd.model import NO_PARENT, Grant, Network, Subnet
-from tests.support.layout import texts
+from tests.support.layout import book_of, texts
 
 NET = b"N" * 16
 A, B, C = (bytes([letter]) * 16 for letter in b"ABC")
@@ -34,13 +34,6 @@ def opening(*texts, after=GENESIS, network=None, owner=A, **changed):
     opens = plan(network or blue(), *texts)
     grant = Grant(NET, opens[0].start, space_size(opens), owner, owner, grant_id(after), opens=opens)
     return msgspec.structs.replace(grant, **changed)
-
-
-def book_of(*grants):
-    book = GrantBook()
-    for grant in grants:
-        assert book.add(grant_item(grant))
-    return book
 
 
 def owner(book, ip, network):

@@ -1,0 +1,17 @@
+"""Operations on a host in memory (world.py), called with the objects of that host's features."""
+
+from meshd.features.networks import ensure, update
+from meshd.features.services import drain
+
+
+async def ensure_network(host, request):
+    return await ensure.ensure_network(host, host.features.networks.cluster_lock, request)
+
+
+async def update_network(host, network, wanted):
+    return await update.update_network(host, host.features.networks.grant_requests, network, wanted)
+
+
+async def set_draining(host, endpoint, *, draining):
+    propagation, data_plane = host.features.endpoints.propagation, host.features.services.data_plane
+    return await drain.set_draining(host, propagation, data_plane, endpoint, draining=draining)
