@@ -28,7 +28,6 @@ from meshctl.namespaces.process import signals_raised
 PORTS = {"meshd": "{ 7947, 4789 }", "serf": "7946"}
 SETTLE_S = 30.0  # paths are measured, and serf has compared its state with another's
 CHANGES = 20
-ARRIVE_S = 10.0
 CHANGE_EVERY_S = 0.5
 JOIN_S = 60.0
 RULES = "".join(

@@ -23,7 +23,6 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000
 MS_BIND, MNT_DETACH = 0x1000, 2
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
-ROOT = Path(__file__).resolve().parents[2]
 
 NETLINK_TOOLS = ("ip", "bridge", "nft", "ping", "sysctl", "tc", "ethtool", "iptables-nft", "ip6tables-nft")
 """Programs that need no private /sys, and so no `ip netns exec`, which would double their cost."""

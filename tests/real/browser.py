@@ -1,7 +1,6 @@
 """A real browser without a window, driven over a pipe by the Chrome DevTools protocol: JSON documents, each with a zero byte
 behind it."""
 
-import base64
 import fcntl
 import json
 import os
@@ -90,10 +89,6 @@ class Browser:
             typed = {"text": "\r" if key == "Enter" else key} if key == "Enter" or len(key) == 1 else {}
             self.call("Input.dispatchKeyEvent", type="keyDown", **code, **typed)
             self.call("Input.dispatchKeyEvent", type="keyUp", **code)
-
-    def picture(self, file: Path) -> None:
-        """Write a PNG of what is in the window."""
-        file.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import json
 import os
 import stat
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,6 @@ from tests.support.published import LAN_V4, V4, asked, served
 from tests.support.safety import promise
 
 SETTLE_S = 25.0
-NewRuntime = Callable[..., Runtime]
 
 
 def endpoints(host: Host, network: str) -> list[dict[str, Any]]:
