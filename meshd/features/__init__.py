@@ -1,1 +1,4 @@
-"""The features, one package each."""
+"""The features, one package each.
+
+Start reading a package at its feature.py, which lists its hooks, routes and metrics (see base.py).
+"""

@@ -1,4 +1,14 @@
-"""The gossip core of one host: membership, updates, state and encryption. No I/O."""
+"""The gossip core of one host: membership, updates, state and encryption. No I/O.
+
+core.py has ``Node``, which takes datagrams and the time, and returns datagrams and events (events.py).
+
+* Spreading records: broadcast.py forwards them; anti_entropy.py and sync.py repair missed updates.
+* Trust: gate.py decides who gets the ring key, and ringkeys.py when it changes. authority.py decides which
+  hosts and records count after an expulsion, and membership_guard.py enforces that.
+* Paths: routes.py reaches a peer directly, through NAT or through a relay; pathmtu.py measures the MTU.
+* Recovery: sync_status.py and freshness.py restrain a host whose state may be outdated. takeover.py and
+  survey.py decide when a forgotten host's addresses are reused.
+"""
 
 from meshd.core.node.authority import Trust as Trust
 from meshd.core.node.core import Node as Node

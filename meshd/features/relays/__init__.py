@@ -1,1 +1,5 @@
-"""Hosts behind NAT, and relays: the sockets, firewall rules, tunnel upkeep and alarms for node/routes.py."""
+"""Hosts behind NAT, and relays: the sockets, firewall rules, tunnel upkeep and alarms for node/routes.py.
+
+upkeep.py follows the chosen paths, and rules.py confines relaying to the tunnel. reachability.py and
+firewalls.py raise the alarms. hosts/joincheck.py detects NAT before a host joins.
+"""

@@ -1,1 +1,5 @@
-"""Records denied flows, and suggests rules for them."""
+"""Records denied flows, and suggests rules for them.
+
+recorder.py reads the flows from the kernel, flowends.py identifies their ends, and history.py keeps a limited
+number of them. denied.py collects all hosts' flows, and suggest.py chooses the selectors.
+"""

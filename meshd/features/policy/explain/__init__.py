@@ -1,1 +1,4 @@
-"""Explains verdicts for `policy test` and `trace`."""
+"""Explains verdicts for `policy test` and `trace`.
+
+judging.py is the entry point. kubeservices.py and kubecalls.py follow a ClusterIP to its backends.
+"""
