@@ -312,6 +312,10 @@ def test_the_map_has_every_room() -> None:
     assert set(re.findall(r"(?m)^  (\w+)/", drawn)) == rooms
 
 
+def test_the_architecture_stays_an_overview() -> None:
+    assert len((ROOT / "ARCHITECTURE.md").read_text().split()) <= 2500, "move details to package docstrings"
+
+
 def test_every_file_that_a_comment_names_exists() -> None:
     sources = [path for folder in ("meshd", "cli") for path in (ROOT / folder).rglob("*.py")]
     there = [f"/{path.relative_to(ROOT)}" for path in (*sources, *(ROOT / "tests").rglob("*.py"))]
