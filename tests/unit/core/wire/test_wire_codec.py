@@ -185,11 +185,11 @@ def test_messages_with_unknown_tags_are_skipped():
 
 
 def test_items_of_unknown_kinds_are_kept_and_go_on_as_they_came():
-    odd = [17, *raw_item(MEMBER)[1:-1], {"of": "a newer host", "with": [1, [b"x", None]]}]
+    odd = [31, *raw_item(MEMBER)[1:-1], {"of": "a newer host", "with": [1, [b"x", None]]}]
     data = wire([8, [odd, raw_item(MEMBER), odd]])
     (news,) = decode_messages(data)
     assert news.items[1] == MEMBER
-    assert (news.items[0].kind, news.items[0].version) == (17, MEMBER.version)
+    assert (news.items[0].kind, news.items[0].version) == (31, MEMBER.version)
     assert join([encode_message(news)]) == data
     assert join([encode_news([encode_item(item) for item in news.items])]) == data
 
