@@ -26,7 +26,7 @@ REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platf
 SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 
 .PHONY: $(REAL_PARTS) $(SETUPS)
-.PHONY: help setup demo quick test test-main test-platforms test-real check reference offered bpf format bench soak mutants deb install clean
+.PHONY: help setup demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb install clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
@@ -83,6 +83,11 @@ check: setup  ## check formatting, lint, types, import rules and interface compa
 	  echo "These lines import a test module. Move the shared code to tests/support/."; exit 1; fi
 	@$(BIN)/python -m tests.offered
 	@$(BIN)/python -m tests.reference
+
+docs: setup  ## build the manual as a site in build/site; fails on a broken link or a page that the navigation lacks
+	@rm -rf build/site build/doctrees
+	@$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site --doctree-dir build/doctrees . build/site
+	@echo "open build/site/index.html, or serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 reference: setup  ## regenerate the manual's reference pages from the code
 	@$(BIN)/python -m tests.reference --write

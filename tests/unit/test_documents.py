@@ -1,4 +1,4 @@
-"""What the manual shows is what the programs take: command lines, settings, options, links."""
+"""The programs accept the manual's command lines, settings and options. `make docs` checks its links."""
 
 import re
 import shlex
@@ -13,8 +13,7 @@ from tests.offered import lists
 from tests.offered.commands import understood
 
 ROOT = Path(__file__).parents[2]
-README = ROOT / "README.md"
-MANUAL = [README, ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/**/*.md"))]
+MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/**/*.md"))]
 PLACEHOLDERS = {
     "ADDRESS": "10.1.0.7",
     "CIDR": "10.1.0.0/24",
@@ -58,18 +57,6 @@ def test_every_setting_exists(page: Path) -> None:
     known = {table.name: msgspec.structs.fields(table.type) for table in msgspec.structs.fields(Settings)}
     for table, key in re.findall(r"`\[(\w+)\] (\w+)", page.read_text()):
         assert key in {field.name for field in known[table]}, f"[{table}] {key}"
-
-
-@pages
-def test_every_link_leads_to_a_heading(page: Path) -> None:
-    for file, anchor in re.findall(r"\]\(([^)#:]*)#([^)]+)\)", page.read_text()):
-        headings = re.findall(r"(?m)^#+ (.*)$", (page.parent / file if file else page).read_text())
-        assert anchor in {re.sub(r"[^\w -]", "", each.lower()).replace(" ", "-") for each in headings}
-
-
-def test_the_readme_links_every_page() -> None:
-    linked = {(ROOT / name).name for name in re.findall(r"\]\(([\w./-]+\.md)\)", README.read_text())}
-    assert {page.name for page in MANUAL} - {"README.md"} <= linked
 
 
 def test_every_driver_option_is_explained() -> None:
