@@ -239,7 +239,7 @@ def test_a_label_that_is_moved_from_the_image_to_the_container_takes_effect(pair
 
 def test_the_manuals_workarounds_make_a_containers_own_name_its_ipv4_address(pair):
     here, _ = pair
-    page = (Path(__file__).parents[2] / "docs/runtimes/docker.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/docker.md").read_text()
     sysctl = "=".join(re.search(r"sysctls:\s+(\S+): (\S+)", page).groups())
     edit = re.search(r"hosts=.*", page)[0]
     debian = [f"--volume={each}:{each}:ro" for each in ("/usr", "/lib", "/lib64") if Path(each).exists()]

@@ -56,7 +56,7 @@ STRICT_IPV6 = """table ip6 strict {
 }"""
 """firewalld's reverse-path rule, for the clients that another host forwards.
 
-It spares the sources that this host has too, for which docs/operation/neighbours.md states a limit.
+It spares the sources that this host has too, for which docs/internals/firewalls.md states a limit.
 """
 START_S, ANSWER_S, SILENCE_S = 180, 8, 1.5
 

@@ -20,7 +20,8 @@ from tests.support.sockets import Server, ask
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/sites.md").read_text()
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs/guides/sites.md").read_text() + (ROOT / "docs/internals/routing.md").read_text()
 INSPECTS = re.compile("members|curl|trace")  # these commands may be repeated until the hosts have caught up
 
 

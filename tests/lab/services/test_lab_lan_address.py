@@ -333,7 +333,7 @@ def test_an_address_that_a_provider_routes_is_held_by_a_host_with_a_route_for_it
 
 @pytest.mark.long
 def test_the_manuals_script_calls_the_provider_only_on_the_holder(lab3, holder, tmp_path):
-    page = (Path(__file__).parents[3] / "docs/guides/lan-address.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/internals/lan-address.md").read_text()
     script = re.search(r"(?m)^    address=.*\n(    .*\n)+", page)[0].replace("203.0.113.7", V4)
     calls = tmp_path / "calls"
 
