@@ -48,4 +48,5 @@ def _paragraph(text: str) -> str:
     """Wrap a paragraph of help. One that click leaves unwrapped becomes a code block."""
     if text.lstrip().startswith("\b"):
         return textwrap.indent(textwrap.dedent(text.partition("\n")[2]), "    ")
-    return textwrap.fill(re.sub(r"\s+", " ", text), 120, break_on_hyphens=False, break_long_words=False)
+    escaped = re.sub(r"\s+", " ", text).replace("*", r"\*")
+    return textwrap.fill(escaped, 120, break_on_hyphens=False, break_long_words=False)
