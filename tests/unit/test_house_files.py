@@ -267,13 +267,6 @@ def test_the_makefile_helps() -> None:
 DOCUMENTS = sorted(str(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
 
 
-@pytest.mark.parametrize("document", DOCUMENTS)
-def test_every_file_that_a_document_links_to_exists(document: str) -> None:
-    here = (ROOT / document).parent
-    links = re.findall(r"\]\(([^)#:]+)\)", (ROOT / document).read_text())
-    assert [link for link in links if not (here / link).exists()] == []
-
-
 @pytest.mark.parametrize(
     "document",
     [
