@@ -9,18 +9,16 @@ import msgspec
 
 from meshd.core.plan.recovered import is_recovered
 from meshd.errors import MeshdError
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.records import next_version
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.cni.config import Config
 from meshd.runtimes.cni.records import CniCall
 from meshd.system.agent.locks import Locks
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 from meshd.system.agent.writer import RecordWriter
 from meshd.system.kernel.devices import inside
-from meshd.system.kernel.namespace import Namespace
 
 
 def unclaimed(tables: Tables, locks: Locks, config: Config) -> list[EndpointId]:
@@ -44,19 +42,17 @@ def unclaimed(tables: Tables, locks: Locks, config: Config) -> list[EndpointId]:
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
 
 
-async def in_use_since_start(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, adoption: Adoption
-) -> set[EndpointId]:
+async def in_use_since_start(ctx: EndpointContext) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
     CNI's GC may have to keep these endpoints, even if the runtime does not list them. A record restored from
     a backup can name an old container, while a newer container uses the device. That happens if the newer
     container requested the same address, and so got the same device name. Raises KernelError.
     """
-    inherited = adoption.inherited
-    same = {id_: at for id_, at in tables.attachments.items() if inherited.get(id_) == at}
+    cluster, inherited = ctx.cluster, ctx.adoption.inherited
+    same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
-    ended = await reconciler.in_kernel_thread(kernel.ended, ends)
+    ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)
     return {id_ for id_, at in same.items() if at.host_if not in ended}
 
 

@@ -228,7 +228,8 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
-    asked = parse.parse_add(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
+    args = parse.arguments(call.environment)
+    asked = parse.parse_add(config, args, owner.ifname, netns, owner.container)
     previous_result(config)
     if asked.netavark is not None:
         asked = await _with_kept_labels(cluster.settings, owner, asked)
@@ -264,16 +265,10 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         owner=str(owner),
         caller=call.pid,
         own_sockets=call.sockets,
-        requester=requester(
-            cluster,
-            ctx.endpoint_ctx.former_addresses,
-            asked,
-            parse.arguments(call.environment),
-            owner.container,
-        ),
+        requester=requester(cluster, ctx.endpoint_ctx.former_addresses, asked, args, owner.container),
     )
     try:
-        async with pod.admitted(ctx.enforcer, network, wanted, parse.arguments(call.environment)) as admitted:
+        async with pod.admitted(ctx.enforcer, network, wanted, args) as admitted:
             found = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
@@ -424,19 +419,19 @@ def _configuration_steps(
 
 # --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
-    cluster = ctx.cluster
+    cluster, owner = ctx.cluster, owner_of(call, config)
     id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
     if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.
-        kept = _kept_labels(cluster.settings, owner_of(call, config))
+        kept = _kept_labels(cluster.settings, owner)
         with contextlib.suppress(StateError):
             await trio.to_thread.run_sync(kept.refresh, labels.to_mapping(endpoint.labels))
-        id_ = find(cluster, owner_of(call, config))
+        id_ = find(cluster, owner)
     if id_ is not None:
         # podman's published ports belong to the container, so move them to another of its endpoints.
         if NETAVARK in config.raw:
             cookie = cluster.attachments[id_].netns_cookie
-            await ports.transfer(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
+            await ports.transfer(cluster, id_, _siblings(cluster, owner, cookie))
         await detach_ahead(ctx.endpoint_ctx, id_)
     elif call.turn == 1 and adopted.unclaimed(cluster, cluster.locks, config):
         return records.recheck()
@@ -459,13 +454,7 @@ async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     # If the runtime lists containers that this host has no record of, the records may have been restored from
     # a backup. An endpoint that looks stale may then serve a newer container.
     unknown = kept - _endpoints_of_config(cluster, config).keys()
-    spared = (
-        await adopted.in_use_since_start(
-            cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx.adoption
-        )
-        if unknown
-        else set()
-    )
+    spared = await adopted.in_use_since_start(ctx.endpoint_ctx) if unknown else set()
     # Call _endpoints_of_config again, because endpoints may have changed while the kernel was being queried.
     stale = [
         id_

@@ -75,14 +75,12 @@ def _all_bindings(tables: Tables) -> list[DockerNetwork]:
 
 def with_own_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
     """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
-    found = set()
-    for each in _all_bindings(tables):
-        with suppress(MeshdError):
-            if each.ours and (
-                not network or ((to := network_of(tables, each.docker_id)) and to.id == network)
-            ):
-                found.add(each.docker_id)
-    return frozenset(found)
+    return frozenset(
+        each.docker_id
+        for each in _all_bindings(tables)
+        if each.ours
+        and (not network or ((to := _existing_network(tables, each.docker_id)) and to.id == network))
+    )
 
 
 def network_of(tables: Tables, docker_id: str) -> Item | None:
@@ -219,7 +217,7 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
                 raise BadRequest(what, "omit it; -o network= is the only option needed")
             item = networks.resolve(cluster, name)
             check_matches(networks.facts(item), wanted)
-            await _store_binding(cluster, endpoint_ctx, wanted, item, "")
+            await _store_binding(endpoint_ctx, wanted, item, "")
             return item
         asked = read(wanted)
         async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
@@ -229,7 +227,7 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
                 check_kind(networks.facts(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
-            await _store_binding(cluster, endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
+            await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:
             if there is None:
                 with trio.CancelScope(shield=True):
@@ -263,8 +261,9 @@ def _existing_network(tables: Tables, docker_id: str) -> Item | None:
 
 
 async def _store_binding(
-    cluster: Cluster, endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
+    endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
 ) -> None:
+    cluster = endpoint_ctx.cluster
     facts, layout = networks.facts(item), Layout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:
@@ -308,12 +307,13 @@ def _aux_id(docker_id: str, index: int) -> bytes:
     return record_id(f"aux {docker_id} {index}")
 
 
-async def unbind(cluster: Cluster, endpoint_ctx: EndpointContext, docker_id: str) -> None:
+async def unbind(endpoint_ctx: EndpointContext, docker_id: str) -> None:
     """Delete the record of a Docker network, and detach any endpoints that Docker left on it.
 
     A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
     Unavailable (disk).
     """
+    cluster = endpoint_ctx.cluster
     async with cluster.locks.docker_network_lock:
         binding = binding_of(cluster, docker_id)
         if binding is None:

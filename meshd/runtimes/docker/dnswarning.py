@@ -14,7 +14,7 @@ from meshd.core.plan.names import DOCKER_RESOLVER, NAME_SERVERS
 from meshd.features.dns.resolvconf import servers
 from meshd.features.dns.server import Resolver
 from meshd.features.dns.zone import DOMAIN
-from meshd.model import text_ip
+from meshd.model import text_first, text_ip
 
 ALARM = AlarmKind("docker-dns", check="names")
 SHOWN_MAX = 5
@@ -63,8 +63,7 @@ def alarm(failing: Sequence[Failing]) -> Alarm | None:
     group = sorted([each for each in failing if not each.has_proxy] or bypassing or failing)
     if not group:
         return None
-    names = ", ".join(each.name for each in group[:SHOWN_MAX])
-    names += f" and {len(group) - SHOWN_MAX} more" if len(group) > SHOWN_MAX else ""
+    names = text_first([each.name for each in group], SHOWN_MAX)
     symptom, first = f"Docker containers cannot resolve the cluster's names ({names})", group[0]
     if first.bypass:
         return ALARM(

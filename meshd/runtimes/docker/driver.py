@@ -37,10 +37,8 @@ from meshd.runtimes.docker import binding as docker
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert, decode
-from meshd.system.kernel.namespace import Namespace
 
 ADDRESS_SPACE = "meshd"  # the only IPAM address space, because addresses are unique across the cluster
 ANY_POOLS = ("0.0.0.0/0", "::/0")
@@ -110,7 +108,7 @@ def _without_prefix_length(text: str) -> str:
 
 async def delete_network(ctx: DockerContext, ask: cnm.OfNetwork) -> None:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
-    await docker.unbind(ctx.cluster, ctx.endpoint_ctx, ask.NetworkID)
+    await docker.unbind(ctx.endpoint_ctx, ask.NetworkID)
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
@@ -136,7 +134,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
         said |= options
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.parse_requested(wanted.request.ips)
-    await _detach_stale_holders(cluster, ctx.endpoint_ctx, network, ips, ask)
+    await _detach_stale_holders(ctx.endpoint_ctx, network, ips, ask)
     owner = docker.owner(ask.NetworkID, ask.EndpointID)
     kept = await reserved.take(ctx.endpoint_ctx, network, ips)
     requester = Requester(kept.requester if kept else None)
@@ -193,16 +191,13 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 
 async def _detach_stale_holders(
-    tables: Tables,
-    endpoint_ctx: EndpointContext,
-    network: Item,
-    ips: Iterable[bytes],
-    ask: cnm.CreateEndpoint,
+    endpoint_ctx: EndpointContext, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint
 ) -> None:
     """Detach the Docker network's other endpoints that hold any of ``ips``.
 
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
+    tables = endpoint_ctx.cluster
     others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in endpoints_with_address(tables, network, ip)):
         attachment = tables.attachments.get(id_)
@@ -230,13 +225,7 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     cluster = ctx.cluster
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
-        return (
-            cnm.Empty()
-            if await _release_put_back(
-                cluster, cluster.reconciler, cluster.kernel, ctx.endpoint_ctx, ask.NetworkID
-            )
-            else cnm.UNCHANGED
-        )
+        return cnm.Empty() if await _release_put_back(ctx.endpoint_ctx, ask.NetworkID) else cnm.UNCHANGED
     container = cluster.attachments[id_].container
     await detach_ahead(ctx.endpoint_ctx, id_)
     await ctx.requesters.hold(container)
@@ -247,25 +236,20 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     return cnm.Empty()
 
 
-async def _release_put_back(
-    tables: Tables,
-    reconciler: Reconciler,
-    kernel: Namespace,
-    endpoint_ctx: EndpointContext,
-    docker_network: str,
-) -> bool:
+async def _release_put_back(endpoint_ctx: EndpointContext, docker_network: str) -> bool:
     """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
     An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
     have the id of an earlier container. Returns whether any endpoint was released.
     """
+    cluster = endpoint_ctx.cluster
     mine, inherited = docker.owner(docker_network), endpoint_ctx.adoption.inherited
     peers = {
         at.peer_if: id_
-        for id_, at in tables.attachments.items()
+        for id_, at in cluster.attachments.items()
         if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
     }
-    back = await reconciler.in_kernel_thread(kernel.links_exist, [*peers]) if peers else ()
+    back = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*peers]) if peers else ()
     await release_vanished(endpoint_ctx, [peers[name] for name in back])
     return bool(back)
 

@@ -150,7 +150,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
     else:
         want = None if wanted is None else wanted.packed
         if want is not None:
-            await _detach_stale_holder(ctx.cluster, ctx.endpoint_ctx, item, want)
+            await _detach_stale_holder(ctx.endpoint_ctx, item, want)
         name = _container_name(ask)
         identify = partial(ctx.requesters.identify, item.id, name)
         found = await reserved.reserve(ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify)
@@ -190,14 +190,13 @@ def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     return there
 
 
-async def _detach_stale_holder(
-    cluster: Cluster, endpoint_ctx: EndpointContext, item: Item, ip: bytes
-) -> None:
+async def _detach_stale_holder(endpoint_ctx: EndpointContext, item: Item, ip: bytes) -> None:
     """Detach a stale Docker endpoint that holds the address ``ip``.
 
     Docker forgets an endpoint without deleting it if dockerd was killed or meshd was down. The endpoint is
     stale if its link disappeared with the container, or was moved back to the host.
     """
+    cluster = endpoint_ctx.cluster
     for id_ in endpoints_with_address(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
@@ -233,4 +232,4 @@ async def release_address(ctx: DockerContext, ask: cnm.ReleaseAddress) -> None:
         return
     if item is not None:
         reserved.drop(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
-        await _detach_stale_holder(cluster, ctx.endpoint_ctx, item, address.packed)
+        await _detach_stale_holder(ctx.endpoint_ctx, item, address.packed)

@@ -41,12 +41,6 @@ class _Network(msgspec.Struct, frozen=True):
     Containers: dict[str, _Member] | None = None
 
 
-class _Info(msgspec.Struct, frozen=True):
-    """GET /info."""
-
-    DockerRootDir: str
-
-
 class _Config(msgspec.Struct, frozen=True):
     Hostname: str = ""
 
@@ -83,7 +77,7 @@ async def _describe(path: str, asked: Question, network: _Network, name: str) ->
     )
     if len(listed) != 1:
         return None
-    id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", _Info)).DockerRootDir
+    id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", Installation)).DockerRootDir
     root = Installation(root).verified().DockerRootDir
     text = await trio.Path(root, "containers", id_, "config.v2.json").read_bytes()
     container = msgspec.json.decode(text, type=engine.Container)

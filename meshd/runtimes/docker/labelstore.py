@@ -5,7 +5,6 @@ image store, a rebuild or `docker rmi --force` deletes the image even if contain
 labels and image never change, so the first result stays valid.
 """
 
-import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -14,13 +13,13 @@ import structlog
 import trio
 
 from meshd.errors import StateError
+from meshd.runtimes.docker.datadir import CONTAINER_ID
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.docker")
 
 FOLDER = "docker-labels"  # in state_dir, with one JSON file per container
-CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
 
 class LabelStore:

@@ -41,12 +41,8 @@ async def program(ctx: DockerContext, ask: cnm.External) -> cnm.Empty:
         return cnm.Empty()
     fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
     others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
-    await amend.publish_ports(
-        cluster,
-        ctx.endpoint_ctx.address_ctx.served,
-        id_,
-        await publish.choose(cluster, ctx.endpoint_ctx.address_ctx.served, others, fixed),
-    )
+    served = ctx.endpoint_ctx.address_ctx.served
+    await amend.publish_ports(cluster, served, id_, await publish.choose(cluster, served, others, fixed))
     return cnm.Empty()
 
 

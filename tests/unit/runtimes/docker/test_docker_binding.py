@@ -111,9 +111,9 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
         binding_of(host, NET).network,
         unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, "10.9.0.0/24")),
     ) == (b"", apart)
-    await unbind(host, host.features.endpoints.ctx, NET)
+    await unbind(host.features.endpoints.ctx, NET)
     assert [*host.networks] == [apart.id, own.id, shared.id]
-    await unbind(host, host.features.endpoints.ctx, NET2)
+    await unbind(host.features.endpoints.ctx, NET2)
     assert [*host.networks] == [apart.id, own.id]
 
 
@@ -132,7 +132,7 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
         for call in (
             (lambda: ensure(host, host.features.networks.cluster_lock, NET))
             if first is ensure
-            else (lambda: unbind(host, host.features.endpoints.ctx, NET)),
+            else (lambda: unbind(host.features.endpoints.ctx, NET)),
             second,
         ):
             nursery.start_soon(call)
@@ -208,7 +208,7 @@ async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_
     keep_all_aux(host)
     for docker_id, kept in ((NET, 4), (NET2, 2)):
         assert [*free_counts(host).values()] == [kept, kept], "as indices and as single addresses"
-        await unbind(host, host.features.endpoints.ctx, docker_id)
+        await unbind(host.features.endpoints.ctx, docker_id)
     assert free_counts(host) == {}
 
 
@@ -216,5 +216,5 @@ async def test_all_that_docker_forgot_goes_with_its_network():
     engine = await site()
     for endpoint in (EP, EP2):
         await engine.run(endpoint)
-    await unbind(engine.cluster, engine.cluster.features.endpoints.ctx, NET)
+    await unbind(engine.cluster.features.endpoints.ctx, NET)
     assert engine.endpoints() == []
