@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import msgspec
 
 from meshd import shell
-from meshd.alarms import AlarmKind
+from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.state import labels as limits
 from meshd.core.state.networks.kubernetes import is_kubernetes
@@ -45,7 +45,7 @@ class NetworkPolicyShape(msgspec.Struct, frozen=True):
 
 def state(enforcer: PodEnforcer) -> NetworkPolicyShape:
     """Summarise the enforcement on this node."""
-    if not enforcer.enforcing or (pods := enforcer.pods) is None:
+    if (pods := enforcer.pods) is None:
         return NetworkPolicyShape(enforcing=False)
     age_s = enforcer.age_s()
     return NetworkPolicyShape(
@@ -76,7 +76,7 @@ def findings(tables: Tables, alarms: Alarms, enforcer: PodEnforcer) -> Iterator[
 
 def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
     """Raise or clear the alarms about outdated rules, and about rules that do not work as written."""
-    stale, faults, age_s = None, dict[str, tuple[str, str, str]](), enforcer.age_s()
+    stale, age_s = None, enforcer.age_s()
     if (
         enforcer.enforcing
         and enforcer.problem
@@ -93,32 +93,33 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
         else:
             stale = STALE(summary, "restore this node's access to the API server")
     cluster.alarms.update(STALE, stale)
-    faults |= _faults(cluster, enforcer)
+    faults = {alarm.subject: alarm for alarm in _faults(cluster, enforcer)}
     for subject in ("kernel", "module", "policies", "unknown", "nameless", "labels"):
         if subject in faults:
-            summary, hint, remedy = faults[subject]
-            cluster.alarms.report(FAULTY(summary, hint, remedy=remedy, subject=subject))
+            cluster.alarms.report(faults[subject])
         else:
             cluster.alarms.clear(FAULTY, subject)
 
 
-def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tuple[str, str, str]]]:
+def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alarm]:
     if (pods := enforcer.pods) is None or pods.rules is None:
         return
     if (error := enforcer.tables.error) is not None:
         summary = f"the kernel refuses the NetworkPolicy rules, so pods cannot start: {error.what}"
-        yield "kernel", (summary, "to see the difference", shell.meshctl("diff"))
+        yield FAULTY(summary, "to see the difference", remedy=shell.meshctl("diff"), subject="kernel")
     if enforcer.tables.isolated and not cluster.bridge_netfilter:
-        yield "module", (f"{NO_BRIDGE_NETFILTER}, so isolated pods are cut off", "", LOAD_MODULE)
+        yield FAULTY(
+            f"{NO_BRIDGE_NETFILTER}, so isolated pods are cut off", remedy=LOAD_MODULE, subject="module"
+        )
     if odd := [f"{key} {each.problem}" for key, each in sorted(pods.rules.policies.items()) if each.problem]:
         hint = "correct or simplify the policy; if it uses a newer Kubernetes feature, upgrade meshd"
-        yield "policies", (f"NetworkPolicy {text_first(odd, NAMED_MAX)}", hint, "")
+        yield FAULTY(f"NetworkPolicy {text_first(odd, NAMED_MAX)}", hint, subject="policies")
     running = {each.pod: pods.entry(each) for each in pods.interfaces.values() if each.ips}
     if unknown := sorted(key for key, entry in running.items() if entry is None):
         summary = (
             f"the API server does not know these pods, so they are cut off: {text_first(unknown, NAMED_MAX)}"
         )
-        yield "unknown", (summary, "stop their containers, if kubelet does not", "")
+        yield FAULTY(summary, "stop their containers, if kubelet does not", subject="unknown")
     nameless = sorted(
         endpoint.name
         for id_ in pods.others()
@@ -130,7 +131,9 @@ def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tupl
             "no NetworkPolicy applies to these endpoints, because meshd does not know which pods they are: "
             f"{text_first(nameless, NAMED_MAX)}"
         )
-        yield "nameless", (summary, "delete the pods with their addresses, so that they are recreated", "")
+        yield FAULTY(
+            summary, "delete the pods with their addresses, so that they are recreated", subject="nameless"
+        )
     incomplete = [
         f"{key} ({text_first(omitted, NAMED_MAX)})"
         for key, entry in sorted(running.items())
@@ -147,4 +150,4 @@ def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[tuple[str, tupl
             f"remove labels from the pods: an endpoint holds {limits.LABELS_MAX}, "
             f"with {limits.TOTAL_MAX_CHARS} characters in total"
         )
-        yield "labels", (summary, hint, "")
+        yield FAULTY(summary, hint, subject="labels")
