@@ -5,16 +5,14 @@ authenticated datagrams.
 """
 
 from collections.abc import Collection, Hashable, Iterable, Mapping
-from contextlib import suppress
 from typing import Generic, TypeVar
-
-import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
+from meshd.features.hosts.peers import accepting_tcp
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
 
@@ -199,22 +197,14 @@ class AddressChecks:
 
         If their router forwards no port, advertising would cut them off from other hosts' queries.
         """
-        found: set[HostId] = set()
-
-        async def test(peer: Member, address: bytes) -> None:
-            with suppress(OSError):
-                stream = await trio.open_tcp_stream(text_ip(address), peer.facts.port)
-                found.add(peer.id)
-                await stream.aclose()
-
         seen_at = cluster.node.routes.topology.seen_at
         peers = [cluster.members[host] for host in seen_at if host in cluster.members]
-        if wanted := [peer for peer in peers if needs_advertise(cluster, peer)]:
-            with trio.move_on_after(CONNECT_S):
-                async with trio.open_nursery() as nursery:
-                    for peer in wanted:
-                        nursery.start_soon(test, peer, seen_at[peer.id])
-        self._forwarded = found
+        wanted = {
+            peer.id: Address.unpack(seen_at[peer.id], peer.facts.port)
+            for peer in peers
+            if needs_advertise(cluster, peer)
+        }
+        self._forwarded = await accepting_tcp(wanted, CONNECT_S) if wanted else set()
 
     def check(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms about shared addresses, NAT and mixed IP versions.

@@ -146,12 +146,9 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
             "nothing was changed",
             "to invalidate this token and all others: meshctl key rotate",
         )
-    found, unanswered = (
-        await revoke_here(cluster, cluster.writer, cluster.node, cluster.clock, id_),
-        list[str](),
-    )
-    if not found:
-        found, unanswered = await _ask_all(cluster, REVOKE, id_)
+    if found := await revoke_here(cluster, cluster.writer, cluster.node, cluster.clock, id_):
+        return found[0]
+    found, unanswered = await _ask_all(cluster, REVOKE, id_)
     if found:
         return found[0]
     if unanswered:

@@ -129,6 +129,16 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     )
 
 
+def bind_both(address: Address) -> tuple[socket.socket, socket.socket]:
+    """Bind the UDP and the TCP socket for gossip, or neither. Raises ConfigError."""
+    udp = bind(address, socket.SOCK_DGRAM)
+    try:
+        return udp, bind(address, socket.SOCK_STREAM)
+    except ConfigError:
+        udp.close()
+        raise
+
+
 class OwnAddress:
     """Watches this host's underlay address. ``bound`` is the address of the gossip sockets."""
 
@@ -249,12 +259,7 @@ class OwnAddress:
 
     def _rebind(self, address: Address) -> None:
         """Move the gossip sockets to another address. On ConfigError, the old sockets stay in use."""
-        udp = bind(address, socket.SOCK_DGRAM)
-        try:
-            tcp = bind(address, socket.SOCK_STREAM)
-        except MeshdError:
-            udp.close()
-            raise
+        udp, tcp = bind_both(address)
         cluster = self._cluster
         keep_junk_out(udp, cluster.node.sealer.tag)
         cluster.gossip.rebind(udp)

@@ -1,12 +1,15 @@
 """Warnings about peers: hosts that share a name, failing TCP, and losing contact with all other hosts."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.core.swim.members import PARTICIPATES, Member, State
-from meshd.model import text_first, text_id, text_ip
+from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
 
 NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
@@ -62,6 +65,23 @@ def check_tcp(cluster: Cluster) -> None:
         "large updates and queries do not get through"
     )
     cluster.alarms.report(NO_TCP(summary, "to find the cause, run", remedy=shell.meshctl("ping", names[0])))
+
+
+async def accepting_tcp(addresses: Mapping[HostId, Address], timeout_s: float) -> set[HostId]:
+    """Connect to all ``addresses`` at once, and return the hosts that accept within the timeout."""
+    found: set[HostId] = set()
+
+    async def connect(host: HostId) -> None:
+        with suppress(OSError):
+            stream = await trio.open_tcp_stream(*addresses[host])
+            found.add(host)
+            await stream.aclose()
+
+    with trio.move_on_after(timeout_s):
+        async with trio.open_nursery() as nursery:
+            for host in addresses:
+                nursery.start_soon(connect, host)
+    return found
 
 
 class NoPeersWatch:

@@ -70,8 +70,8 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
 async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], request: Request) -> Answer:
     """Send a query to ``host``, which may be this host. Raises Unavailable, with the reason, if it fails."""
     body = msgspec.json.encode(request)
-    address, called = cluster.peers.address_of(host), cluster.peers.tables.host_name(host)
-    if host == cluster.peers.tables.me:
+    address, called = cluster.peers.address_of(host), cluster.host_name(host)
+    if host == cluster.me:
         replies = await answer(cluster.peers, query.name, body)
     elif address is None:
         raise Unavailable(f"the address of host {called} is not known")
@@ -110,7 +110,7 @@ async def ask_live(
 
     The query must change nothing, because a host may be asked twice.
     """
-    wanted, alive = set(hosts), set(cluster.peers.tables.alive())
+    wanted, alive = set(hosts), set(cluster.alive())
     answers, errors = await ask_all(cluster, wanted & alive, query, request)
     if (answers and len(answers) + len(errors) > QUERIES_AT_ONCE) or cluster.node.slowdown > 1:
         # After a change, all hosts are busy at once. Those that were asked last had longer to finish than
@@ -118,7 +118,7 @@ async def ask_live(
         # cluster, the timeouts are also longer now.
         later, errors = await ask_all(cluster, errors, query, request)
         answers |= later
-    down = {host: f"host {cluster.peers.tables.host_name(host)} is down" for host in wanted - alive}
+    down = {host: f"host {cluster.host_name(host)} is down" for host in wanted - alive}
     return Results(answers, errors | down)
 
 

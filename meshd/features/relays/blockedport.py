@@ -5,16 +5,14 @@ as a relay.
 """
 
 from collections.abc import Collection
-from contextlib import suppress
-
-import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
 from meshd.core.swim.members import State
+from meshd.features.hosts.peers import accepting_tcp
 from meshd.features.relays.reachability import NO_PATH
-from meshd.model import HostId, text_ip
+from meshd.model import Address, HostId
 from meshd.system.agent.cluster import Cluster
 
 TUNNEL_BLOCKED = AlarmKind("tunnel-blocked", check="paths")
@@ -40,19 +38,13 @@ class BlockedPort:
 
     async def _test(self) -> None:
         cluster = self._cluster
-        silent = {*sorted(filter(self._is_server, cluster.node.routes.topology.keepalive))[:PEERS_NAMED_MAX]}
-
-        async def connect(peer: HostId, port: int) -> None:
-            with suppress(OSError):
-                stream = await trio.open_tcp_stream(text_ip(tunnel.address(cluster.mark, peer)), port)
-                silent.discard(peer)
-                await stream.aclose()
-
+        servers = sorted(filter(self._is_server, cluster.node.routes.topology.keepalive))[:PEERS_NAMED_MAX]
+        addresses = {
+            peer: Address.unpack(tunnel.address(cluster.mark, peer), cluster.members[peer].facts.port)
+            for peer in servers
+        }
         try:
-            with trio.move_on_after(CONNECT_S):
-                async with trio.open_nursery() as nursery:
-                    for peer in [*silent]:
-                        nursery.start_soon(connect, peer, cluster.members[peer].facts.port)
+            silent = addresses.keys() - await accepting_tcp(addresses, CONNECT_S)
         finally:
             self._testing = False
         cluster.alarms.update(TUNNEL_BLOCKED, self._alarm([*filter(self._is_server, silent)]))

@@ -7,9 +7,9 @@ import trio
 
 from meshd.alarms import AlarmKind
 from meshd.errors import ConfigError
+from meshd.features.hosts.ownaddress import bind_both
 from meshd.model import Address
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.gossip import bind
 
 NOT_LISTENING = AlarmKind("not-listening", check="address")
 
@@ -28,7 +28,7 @@ class Listeners:
         alarm = None
         for address in sorted(wanted - self._open.keys()):
             try:
-                sockets = _bind_both(address)
+                sockets = bind_both(address)
             except ConfigError as error:
                 alarm = NOT_LISTENING(
                     f"some hosts cannot reach this one: {error.cause}",
@@ -46,12 +46,3 @@ class Listeners:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cluster.gossip.also_use, udp)
                 nursery.start_soon(self._cluster.peers.streams.also_serve, listener)
-
-
-def _bind_both(address: Address) -> tuple[socket.socket, socket.socket]:
-    udp = bind(address, socket.SOCK_DGRAM)
-    try:
-        return udp, bind(address, socket.SOCK_STREAM)
-    except ConfigError:
-        udp.close()
-        raise
