@@ -240,14 +240,9 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
     Raises Failed if ``wanted`` is an unknown name, or if the endpoint is on another network.
     """
     everywhere = client.get("endpoints")
+    on_network = [each for each in everywhere if _is_on_network(each, network)]
     with contextlib.suppress(NotFound):
-        return [
-            str(
-                endpoints.find_endpoint(
-                    [each for each in everywhere if _is_on_network(each, network)], wanted
-                )["id"]
-            )
-        ]
+        return [str(endpoints.find_endpoint(on_network, wanted)["id"])]
     try:
         other = endpoints.find_endpoint(everywhere, wanted)["network"]
     except NotFound:

@@ -333,9 +333,10 @@ def _kernel(path: Path) -> Iterator[Finding]:
     for end in hosts.values():
         rows, at = [row for row in path.of(end).rows if row not in path.of(end).closed()], end.host_name
         if rows:
-            more = f" and {len(rows) - 1} more" if len(rows) > 1 else ""
             remedy = f"find out who changes it, on {at}: meshctl diff; meshctl status"
-            yield Fault(Cause.KERNEL, f"{at}'s kernel is not as it should be: {rows[0]}{more}", at, remedy)
+            yield Fault(
+                Cause.KERNEL, f"{at}'s kernel is not as it should be: {text_first(rows, 1)}", at, remedy
+            )
         elif path.answered(end) and not path.of(end).rows:
             yield Passed(
                 "kernel",

@@ -71,6 +71,7 @@ class Hosts:
         ``asked`` is one question for all, or one per host. A host that fails a ``required`` query is added to
         ``silent`` and not asked again.
         """
+        cluster = self._cluster
         found: dict[str, T] = {}
 
         async def one(host: str) -> None:
@@ -84,18 +85,15 @@ class Hosts:
                     return
                 if not required:
                     return
-                closed = (
-                    None
-                    if host in self.through
-                    else await _closed(self._cluster, self._cluster.node, bytes.fromhex(host))
-                )
+                id_ = bytes.fromhex(host)
+                closed = None if host in self.through else await _closed(cluster, cluster.node, id_)
                 if closed is not None and await self._find_relay(host):
                     await one(host)
-                elif closed is None and host not in self.through and isinstance(error, queries.Unanswered):
-                    self.silent[host] = _hung(self._cluster, bytes.fromhex(host))
+                elif closed is None and direct:
+                    self.silent[host] = _hung(cluster, id_)
                 elif closed is not None and closed.timed_out:
                     self.silent[host] = await _explain_timeout(
-                        self._cluster, self._cluster.node, self._cluster.clock, bytes.fromhex(host), closed
+                        cluster, cluster.node, cluster.clock, id_, closed
                     )
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)

@@ -71,10 +71,7 @@ async def obstacles(cluster: Cluster, host: HostId, network: NetworkId) -> list[
     if plain := reachability.plain_overlay_alarm(cluster, network, [host]):
         return [_step(cluster, plain)]
     # If a direct path has broken, its fault is the better diagnosis.
-    if not reachability.has_no_path(cluster, host) or cluster.node.routes.reach(host).kind not in (
-        "relay",
-        "none",
-    ):
+    if not reachability.has_no_path(cluster, host) or route(cluster, cluster.node, host).direct:
         return []
     # A relay knows best why it forwards nothing.
     relays = [each for each in cluster.members[cluster.me].facts.relays if each != host]
