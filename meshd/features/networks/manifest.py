@@ -253,6 +253,8 @@ def _claim_added(tables: Tables, target: Target, claims: Claims) -> None:
 
 def _check_unused(tables: Tables, target: Target) -> None:
     """Raise Conflict if a network that --prune would remove has endpoints."""
+    if target.id not in tables.networks:
+        return  # another command has removed it since the snapshot, so the removal step will plan again
     item = networks.by_id(tables, target.id)
     blocking = removal.blocking_endpoints(tables, item, tables.endpoints.on(target.id))
     if users := sorted(tables.endpoints[id_].name for id_ in blocking if id_ not in target.departing):

@@ -52,6 +52,10 @@ class PolicySection(Section):
             self._before[target.id] = State(dict(now.isolations), dict(now.rules), dict(now.services))
 
     async def compare(self, source: Source) -> None:
+        await trio.to_thread.run_sync(self._compare, source)
+
+    def _compare(self, source: Source) -> None:
+        """Runs in a thread, because thousands of rules would stall gossip. It reads only the snapshots."""
         for name, change in self._services.changes.items():
             old = new = self._before.setdefault(change.target.id, State())
             if name in self._wanted:

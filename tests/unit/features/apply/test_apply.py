@@ -1,12 +1,15 @@
 """`apply` and `export`, on hosts in memory."""
 
 import re
+import threading
 from pathlib import Path
 
 import pytest
 
 from meshd.errors import Unavailable
+from meshd.features.networks import networks, removal
 from meshd.features.policy.explain import judging
+from meshd.features.policy.manifest import section
 from meshd.features.policy.model import requests
 from meshd.model import Kind
 from tests.lab.labtools import long_except
@@ -202,6 +205,28 @@ async def test_prune_refuses_an_empty_file_and_a_network_in_use(site):
     assert (
         "blue, which has endpoints: cache, db, web" in (await error(site, "version = 1", prune=True))["what"]
     )
+
+
+async def test_prune_accepts_that_a_network_is_removed_during_planning(site, monkeypatch):
+    await site.apply(BLUE)
+    plan_settings = networks.plan_settings
+
+    async def after_removal(*args):
+        monkeypatch.setattr(networks, "plan_settings", plan_settings)
+        await removal.remove_network(site.cluster, "blue")
+        return await plan_settings(*args)
+
+    monkeypatch.setattr(networks, "plan_settings", after_removal)
+    await site.apply("[network.red]", prune=True)
+    assert [each.name for each in site.cluster.networks.values()] == ["red"]
+
+
+async def test_policies_are_compared_outside_the_event_loop(site, monkeypatch):
+    threads, order = [], section.order
+    monkeypatch.setattr(section, "order", lambda *args: threads.append(threading.get_ident()) or order(*args))
+    await site.apply(EXAMPLE, dry_run=True)
+    assert threads
+    assert threading.get_ident() not in threads
 
 
 async def test_a_pruned_networks_subnet_and_published_port_can_be_taken_over(site):
