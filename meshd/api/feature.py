@@ -13,6 +13,7 @@ from meshd.api.metrics import (
     seconds_since_agreement,
 )
 from meshd.api.routes import OWN_ROUTES
+from meshd.api.status import status
 from meshd.assembly import Features
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.expiry import Expiry
@@ -98,6 +99,15 @@ class ApiFeature(Feature):
         self.service_table = features.services.service_table
         self.pod_enforcer = features.kubernetes.enforcer
         self.accelerator = features.acceleration.accelerator
+        self.status = partial(
+            status,
+            cluster,
+            self.mtu_watch,
+            self.offload,
+            self.service_table,
+            self.pod_enforcer,
+            self.accelerator,
+        )
         self.served: tuple[Feature, ...] = (self, *features)
         self.metrics_page = MetricsPage(self.served)
 
@@ -110,15 +120,6 @@ class ApiFeature(Feature):
         from meshd.api import report
 
         files = partial(
-            report.local_files,
-            self.cluster,
-            self.resolver,
-            self.mtu_watch,
-            self.offload,
-            self.service_table,
-            self.pod_enforcer,
-            self.accelerator,
-            self.metrics_page,
-            self.examiner,
+            report.local_files, self.cluster, self.resolver, self.status, self.metrics_page, self.examiner
         )
         return [report.QUERY.answered_by(lambda _: files())]

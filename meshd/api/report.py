@@ -1,26 +1,21 @@
 """Collects the diagnostic files for ``meshctl report``, to attach to a bug report. They contain no keys."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import NoneType
 
 import msgspec
 
 from meshd.api.metrics import MetricsPage
-from meshd.api.status import status
-from meshd.features.acceleration.feature import Accelerator
+from meshd.api.status import StatusShape
 from meshd.features.diagnose import doctor
 from meshd.features.diagnose.context import Doctor
 from meshd.features.diagnose.routes import diff
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.views import EndpointFilter, endpoints
 from meshd.features.hosts import queries, ringkeys
-from meshd.features.hosts.checksums import Offload
-from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.hosts.views import members
 from meshd.features.networks.views import all_networks
-from meshd.features.services.model.table import ServiceTable
 from meshd.model import HostId
-from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
@@ -31,18 +26,14 @@ QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeo
 async def local_files(
     cluster: Cluster,
     resolver: Resolver,
-    mtu_watch: MtuWatch,
-    offload: Offload,
-    service_table: ServiceTable,
-    pod_enforcer: PodEnforcer,
-    accelerator: Accelerator,
+    status: Callable[[], StatusShape],
     metrics_page: MetricsPage,
     examiner: Doctor,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
-        "status": status(cluster, mtu_watch, offload, service_table, pod_enforcer, accelerator),
+        "status": status(),
         "members": members(cluster, cluster.node, cluster.clock),
         "networks": all_networks(cluster),
         "diff": await diff(cluster, cluster.reconciler, cluster.kernel),

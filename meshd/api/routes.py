@@ -1,6 +1,6 @@
 """The API's routes that span all features: health, metrics, status, events and reports."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Annotated, Any
 
@@ -9,14 +9,9 @@ import trio
 
 from meshd import __version__
 from meshd.api.metrics import MetricsPage
-from meshd.api.status import StatusShape, status
+from meshd.api.status import StatusShape
 from meshd.assembly import FEATURES
-from meshd.features.acceleration.feature import Accelerator
 from meshd.features.base import load_routes
-from meshd.features.hosts.checksums import Offload
-from meshd.features.hosts.mtuwatch import MtuWatch
-from meshd.features.services.model.table import ServiceTable
-from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import Event, EventBus
 from meshd.system.http.exchange import NDJSON, Response
@@ -73,17 +68,9 @@ async def _get_version(call: Call) -> VersionShape:
     return VersionShape(__version__)
 
 
-async def _get_status(
-    cluster: Cluster,
-    mtu_watch: MtuWatch,
-    offload: Offload,
-    service_table: ServiceTable,
-    pod_enforcer: PodEnforcer,
-    accelerator: Accelerator,
-    call: Call,
-) -> StatusShape:
+async def _get_status(status: Callable[[], StatusShape], call: Call) -> StatusShape:
     """Get a summary of this host, the cluster and current problems."""
-    return status(cluster, mtu_watch, offload, service_table, pod_enforcer, accelerator)
+    return status()
 
 
 async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
