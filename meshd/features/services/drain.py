@@ -69,7 +69,7 @@ async def set_draining(
     """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
     endpoint = _endpoint(cluster, id_)
     if endpoint.host == cluster.me:
-        return await _set_here(cluster, propagation, data_plane, id_, draining)
+        return await answer_drain(cluster, propagation, data_plane, _Question(id_, draining))
     owner = [cluster.members[endpoint.host]] if endpoint.host in cluster.members else []
     capabilities.require("health", owner, (), f"{'drain' if draining else 'undrain'} {endpoint.name}")
     return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining))
@@ -78,13 +78,8 @@ async def set_draining(
 async def answer_drain(
     cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _Question
 ) -> Drained:
-    """Drain or undrain a local endpoint at another host's request."""
-    return await _set_here(cluster, propagation, data_plane, asked.endpoint, asked.draining)
-
-
-async def _set_here(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, id_: EndpointId, draining: bool
-) -> Drained:
+    """Drain or undrain a local endpoint."""
+    id_, draining = asked.endpoint, asked.draining
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
     await data_plane.settled()

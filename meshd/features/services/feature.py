@@ -87,7 +87,7 @@ class ServicesFeature(Feature):
         self.projects = Projects(cluster, cluster.alarms, table)
         self.volumes = Volumes(cluster, cluster.alarms)
         self.declarations = Declarations(table)
-        self.declared = DeclaredServices(self.ctx, table, self.declarations)
+        self.declared = DeclaredServices(self.ctx, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
         self.absence = Absence(cluster, table, resolver.directory)
         self.link_watch = LinkWatch(cluster)

@@ -24,7 +24,6 @@ from meshd.features.services.model.table import ServiceId, ServiceTable, service
 from meshd.features.services.ports import hostports
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.system.agent.clock import Clock
-from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.agent.writer import RecordWriter
 from meshd.system.process.ondemand import on_demand
@@ -75,7 +74,7 @@ async def create(
         if id_ not in table:
             _check_new(ctx.service_table, network)
             check_supported(cluster, network, name, settings, None)
-            warnings = await _check_free(cluster, table, network, settings, (), phase)
+            warnings = await _check_free(ctx, network, settings, (), phase)
             if await _write_new(ctx, network, name, settings, source):
                 return Outcome(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
@@ -119,23 +118,20 @@ async def update(
                     [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
                 )
             return Outcome(id_, False, [])
-        warnings = await _write_update(cluster, ctx.service_table, item, settings, None, phase=phase)
+        warnings = await _write_update(ctx, item, settings, None, phase=phase)
     return Outcome(id_, True, warnings + await ctx.data_plane.settled())
 
 
-async def apply_label(
-    cluster: Cluster, service_table: ServiceTable, service: Service, settings: Settings, source: Source
-) -> None:
+async def apply_label(ctx: ServiceContext, service: Service, settings: Settings, source: Source) -> None:
     """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
-    async with cluster.locks.services:
-        item = _record(cluster, service_id(service.network, service.name))
+    async with ctx.cluster.locks.services:
+        item = _record(ctx.cluster, service_id(service.network, service.name))
         if item.body == service:
-            await _write_update(cluster, service_table, item, settings, source)
+            await _write_update(ctx, item, settings, source)
 
 
 async def _write_update(
-    cluster: Cluster,
-    service_table: ServiceTable,
+    ctx: ServiceContext,
     item: Item,
     settings: Settings,
     source: Source | None,
@@ -143,12 +139,12 @@ async def _write_update(
     phase: Phase = Phase.COMMAND,
 ) -> list[str]:
     """Check a service's new settings, write them, and return warnings."""
-    service = records.body_of(item)
+    cluster, service = ctx.cluster, records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
     check_supported(cluster, network, service.name, settings, spec.settings_of(service))
     had = portranges.parse_known(service.published)
-    warnings = await _check_free(cluster, service_table, network, settings, had, phase)
+    warnings = await _check_free(ctx, network, settings, had, phase)
     if _record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     await cluster.writer.commit(
@@ -265,47 +261,37 @@ def check_supported(
 
 
 async def _check_free(
-    cluster: Cluster,
-    service_table: ServiceTable,
-    network: Item,
-    settings: Settings,
-    had: Collection[PortRange],
-    phase: Phase,
+    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange], phase: Phase
 ) -> list[str]:
     """Check that a service's new host ports and LAN addresses are free, and return warnings."""
     if phase is Phase.TAKING_OVER:
         return []
-    warnings = await check_published(cluster, service_table, network, settings, had)
+    warnings = await check_published(ctx, network, settings, had)
     if phase is Phase.COMMAND and settings.lan_addresses:
-        warnings += await _check_lan_addresses(cluster, service_table, settings)
+        warnings += await _check_lan_addresses(ctx, settings)
     return warnings
 
 
 @on_demand
-async def _check_lan_addresses(
-    cluster: Cluster, service_table: ServiceTable, settings: Settings
-) -> list[str]:
+async def _check_lan_addresses(ctx: ServiceContext, settings: Settings) -> list[str]:
     from meshd.features.services import lancheck
 
-    return await lancheck.check(cluster, service_table.values(), settings.lan_addresses)
+    return await lancheck.check(ctx.cluster, ctx.service_table.values(), settings.lan_addresses)
 
 
 async def check_published(
-    cluster: Cluster,
-    service_table: ServiceTable,
-    network: Item,
-    settings: Settings,
-    had: Collection[PortRange],
+    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange]
 ) -> list[str]:
     """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
 
     The ports in ``had`` are published now, and are either kept or given up.
     """
+    cluster = ctx.cluster
     wanted = (each for each in portranges.parse_known(settings.published) if each not in had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     if not added:
         return []
-    for other in service_table.values():
+    for other in ctx.service_table.values():
         for theirs, own in itertools.product(portranges.parse_known(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{cluster.networks[other.network].name}/{other.name}"

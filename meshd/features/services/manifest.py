@@ -114,7 +114,7 @@ class ServiceSection(Section):
             for name, settings in services.items():
                 with source.at("network", network, "service", name):
                     manage.check_supported(cluster, item, name, settings, self.changes[network].now.get(name))
-                    await manage.check_published(cluster, table, item, settings, published)
+                    await manage.check_published(self._ctx, item, settings, published)
                     await lancheck.check(cluster, table.values(), settings.lan_addresses)
 
     def steps(self) -> Steps:

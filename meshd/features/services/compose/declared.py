@@ -25,7 +25,7 @@ from meshd.features.services.model import labelspec, lanspec, records, spec
 from meshd.features.services.model.labelspec import LABEL
 from meshd.features.services.model.records import Source
 from meshd.features.services.model.spec import ServiceRequest, Settings
-from meshd.features.services.model.table import ServiceId, ServiceTable, declared_name
+from meshd.features.services.model.table import ServiceId, declared_name
 from meshd.features.services.trust import state_is_current
 from meshd.model import Endpoint, Service, text_first, text_id
 
@@ -38,9 +38,9 @@ RETRYING = "remove the cause (meshd keeps trying), or correct the label and recr
 class DeclaredServices:
     """Creates, updates and removes declared services, and reports labels that are not in effect."""
 
-    def __init__(self, ctx: ServiceContext, table: ServiceTable, declarations: Declarations) -> None:
+    def __init__(self, ctx: ServiceContext, declarations: Declarations) -> None:
         self._ctx = ctx
-        self._cluster, self._table, self._declarations = ctx.cluster, table, declarations
+        self._cluster, self._table, self._declarations = ctx.cluster, ctx.service_table, declarations
         self._problems: dict[ServiceId, tuple[str, Alarm]] = {}  # with each service's NETWORK/NAME
         self._retry: set[ServiceId] = set()  # services to review next time, even if nothing changes
         self._lock = trio.Lock()
@@ -152,7 +152,7 @@ class DeclaredServices:
         self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings]
     ) -> None:
         """Create, adopt or update a service, given the settings of each of its labels. Raises MeshdError."""
-        cluster, newest, agreed = self._cluster, declarers[-1], len(wanted) == 1
+        newest, agreed = declarers[-1], len(wanted) == 1
         name, owner = declared_name(newest), owner_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
         settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
@@ -166,16 +166,12 @@ class DeclaredServices:
             is_marked = service.label == current and service.owner in map(owner_of, declarers)
             if not is_marked and (agreed if service.label else self._adoptable(id_)):
                 await manage.apply_label(
-                    cluster,
-                    self._ctx.service_table,
-                    service,
-                    spec.settings_of(service),
-                    Source(current, owner),
+                    self._ctx, service, spec.settings_of(service), Source(current, owner)
                 )
         elif agreed and not self._why_locked(id_):
             await self._free_ports(settings, owner)
             try:
-                await manage.apply_label(cluster, self._ctx.service_table, service, settings, source)
+                await manage.apply_label(self._ctx, service, settings, source)
             except lanspec.AddressConflict:
                 raise  # a mistyped address must not take the working one away
             except Conflict:
@@ -223,7 +219,7 @@ class DeclaredServices:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
         if (settings := _with_common_ports(spec.settings_of(service), allowed)) != spec.settings_of(service):
             source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
-            await manage.apply_label(self._cluster, self._ctx.service_table, service, settings, source)
+            await manage.apply_label(self._ctx, service, settings, source)
 
 
 def _with_common_ports(settings: Settings, *others: Settings) -> Settings:

@@ -12,8 +12,8 @@ import trio
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import compose
 from meshd.core.state.names import names_of
-from meshd.core.state.readiness import Health
 from meshd.core.state.store import Change
+from meshd.features.services.compose.declarations import is_running
 from meshd.features.services.model.labelspec import LABEL
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.model import Endpoint, NetworkId, text_first
@@ -79,9 +79,7 @@ class Projects:
             return [] if all(each.renamed for each in claims) else claims
         if service.selector:  # the operator has chosen the backends
             return []
-        running = (
-            each.endpoint for each in self._table.backends(id_) if each.endpoint.health != Health.STOPPING
-        )
+        running = (each.endpoint for each in self._table.backends(id_) if is_running(each.endpoint))
         projects = {compose.origin(each.labels).project for each in running} - {""}
         return [_Claim(service.network, service.name, project, renamed=False) for project in projects]
 
@@ -103,11 +101,6 @@ class Projects:
 
 def _claim(endpoint: Endpoint) -> _Claim | None:
     project, service, one_off = compose.origin(endpoint.labels)
-    if (
-        not project
-        or one_off
-        or endpoint.health == Health.STOPPING
-        or service.lower() not in names_of(endpoint)
-    ):
+    if not project or one_off or not is_running(endpoint) or service.lower() not in names_of(endpoint):
         return None
     return _Claim(endpoint.network, service.lower(), project, bool(endpoint.declares))

@@ -23,7 +23,6 @@ SERVICES_MAX = 16_384  # limit on the services that one host knows, across all n
 PORTS_MAX = 32  # limit on a service's ports and port ranges, and separately on its published ones
 HOST_NAMES_MAX = 32  # limit on the HTTPS host names of a service
 PORT_HIGHEST = portranges.PORT_HIGHEST
-PROTOCOLS = portranges.PROTOCOLS
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 _DNS_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"

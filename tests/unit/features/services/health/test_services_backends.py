@@ -17,13 +17,14 @@ from meshd.features.dns import message
 from meshd.features.dns.zone import Client, Zone
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
-from meshd.features.services import drain, manage
+from meshd.features.services import manage
 from meshd.features.services.dnsnames import DnsNames
 from meshd.features.services.health import checker, probe
 from meshd.features.services.health.monitor import NO_BACKENDS
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Rank, text_ip
 from tests.support.attaching import ask, made
+from tests.support.operations import set_draining
 from tests.support.world import World, attach
 from tests.unit.features.diagnose.asking import ends, trace
 
@@ -201,22 +202,10 @@ async def test_the_rate_of_checks_is_bounded(autojump_clock, monkeypatch):
 
 async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
-        found = await drain.set_draining(
-            site.one,
-            site.one.features.endpoints.propagation,
-            site.one.features.services.data_plane,
-            site.web2.id,
-            draining=True,
-        )
+        found = await set_draining(site.one, site.web2.id, draining=True)
         assert (found.name, found.host, site.states()) == ("web2", "host2", ["ready", "draining"])
         await amend.update(site.two, site.web2.id, lambda endpoint: replace(endpoint, health="stopping"))
-        await drain.set_draining(
-            site.one,
-            site.one.features.endpoints.propagation,
-            site.one.features.services.data_plane,
-            site.web2.id,
-            draining=False,
-        )
+        await set_draining(site.one, site.web2.id, draining=False)
         assert site.states() == ["ready", "ready"]
         assert site.events("endpoint-readiness") == ["endpoint-readiness"] * 2
 
@@ -225,22 +214,10 @@ async def test_draining_fails_if_the_backends_host_is_down_or_too_old(autojump_c
     async with running(monkeypatch) as site:
         site.one.peers.streams.silent.add(site.two.me)
         with pytest.raises(Unavailable, match="host host2 does not answer"):
-            await drain.set_draining(
-                site.one,
-                site.one.features.endpoints.propagation,
-                site.one.features.services.data_plane,
-                site.web2.id,
-                draining=True,
-            )
+            await set_draining(site.one, site.web2.id, draining=True)
         site.one.knows(site.two.me, Rank.ALIVE, replace(site.one.members[site.two.me].facts, features=()))
         with pytest.raises(Conflict, match="cannot drain web2: host2 runs a version"):
-            await drain.set_draining(
-                site.one,
-                site.one.features.endpoints.propagation,
-                site.one.features.services.data_plane,
-                site.web2.id,
-                draining=True,
-            )
+            await set_draining(site.one, site.web2.id, draining=True)
         assert site.states() == ["ready", "ready"]
 
 
@@ -276,13 +253,7 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
             Client((site.network.id,)),
             host.features.services.service_table[site.service].ips,
         )
-        await drain.set_draining(
-            host,
-            host.features.endpoints.propagation,
-            host.features.services.data_plane,
-            site.web1.id,
-            draining=True,
-        )
+        await set_draining(host, site.web1.id, draining=True)
         for suffix in ("", ".blue", ".blue.mesh.internal"):
             for name, ip in (("web", address), ("all.web", site.web2.endpoint.ips[0])):
                 answer = zone.answer(name + suffix, message.A, client)
@@ -337,13 +308,7 @@ async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monk
         assert (found.ok, out.state, out.host, used.state) == (True, "out", "host2", "ok")
         assert out.detail.endswith("fails the service's health check (port 8000: connection refused)")
         assert "no TCP port 81" in (await trace(site.one, TraceRequest("client", "web", 81))).verdict
-        await drain.set_draining(
-            site.one,
-            site.one.features.endpoints.propagation,
-            site.one.features.services.data_plane,
-            site.web1.id,
-            draining=True,
-        )
+        await set_draining(site.one, site.web1.id, draining=True)
         found = await trace(site.one, TraceRequest("client", "blue/web"))
         assert (found.ok, found.verdict.partition(":")[0]) == (False, "no backend of service web is ready")
         await manage.update(site.one.features.services.ctx, "web", ServiceUpdate(selector=("app=wbe",)))
@@ -363,13 +328,7 @@ async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, mo
 async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(autojump_clock, monkeypatch):
     hosts_answer(monkeypatch, Facts(answer="refused"))
     async with running(monkeypatch) as site:
-        await drain.set_draining(
-            site.two,
-            site.two.features.endpoints.propagation,
-            site.two.features.services.data_plane,
-            site.web2.id,
-            draining=True,
-        )
+        await set_draining(site.two, site.web2.id, draining=True)
         found = await trace(site.one, TraceRequest("web1", "web", reply=Reply("refused")))
         assert "to port 8000, but connections to port 8000 of web1 are refused" in found.verdict
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from meshd.core.state import readiness
 from meshd.core.state.checkresults import Result, result
 from meshd.errors import BadRequest, Conflict
-from meshd.features.services import drain, manage
+from meshd.features.services import manage
 from meshd.features.services.health import probe, required
 from meshd.features.services.health.monitor import LOST_BACKENDS, NO_BACKENDS
 from meshd.features.services.health.trouble import LASTING_S, STEADY_S
@@ -18,6 +18,7 @@ from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Rank, text_ip
 from tests.support.attaching import ask, made
+from tests.support.operations import set_draining
 from tests.support.world import World, attach
 
 HANGS, REFUSES = "hangs", "port 80: connection refused"
@@ -172,13 +173,7 @@ async def test_an_address_that_cannot_be_checked_follows_the_first(autojump_cloc
 
 async def test_lost_backends_are_reported_after_a_while_and_drained_ones_never(autojump_clock, monkeypatch):
     async with running(monkeypatch, 3) as shop:
-        await drain.set_draining(
-            shop.host,
-            shop.host.features.endpoints.propagation,
-            shop.host.features.services.data_plane,
-            shop.backends[2].id,
-            draining=True,
-        )
+        await set_draining(shop.host, shop.backends[2].id, draining=True)
         shop.set(0, REFUSES)
         await trio.sleep(LASTING_S)
         assert shop.alarms() == []
