@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from meshd.features.dns.server import Resolver
+from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.model.records import Policies
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
@@ -10,9 +11,10 @@ from meshd.system.agent.cluster import Cluster
 
 @dataclass(frozen=True)
 class PolicyContext:
-    """Passed to the functions that judge a flow (explain/judging.py)."""
+    """Passed to the functions that judge or report flows (explain/, audit/)."""
 
     cluster: Cluster
     policies: Policies
     service_table: ServiceTable
     resolver: Resolver
+    other: OtherPolicy

@@ -5,8 +5,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from msgspec.structs import replace
-
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
@@ -52,7 +50,7 @@ if TYPE_CHECKING:
 _ENTRY = Editable(
     lambda entry, name: f"the {records.noun(entry)} on network {name} ({requests.describe_entry(entry)})",
     lambda entry: {"reject": entry.reject} if isinstance(entry, Isolation) else {},
-    lambda entry, network: records.id_of(replace(entry, network=network)),
+    records.id_on,
 )
 
 
@@ -79,20 +77,18 @@ class PolicyFeature(Feature):
         service_ctx: ServiceContext,
         other: OtherPolicy,
     ) -> None:
-        self.other = other
         self.cluster = cluster
-        self.tables: Tables = cluster
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
         self.policies = policies = Policies()
+        self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver, other)
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
         self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
-        self.recorder = Recorder(cluster, policies, self.enforcer, self.domain_rules, other)
+        self.recorder = Recorder(self.policy_ctx, self.enforcer, self.domain_rules)
         self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
-        self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver)
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
 
@@ -108,7 +104,7 @@ class PolicyFeature(Feature):
         """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
         from meshd.features.policy.explain.judging import judge_call
 
-        found, remedy = await judge_call(self.policy_ctx, self.other, call, source)
+        found, remedy = await judge_call(self.policy_ctx, call, source)
         return Ruling(found.allowed, found.reason, remedy)
 
     metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
@@ -206,12 +202,9 @@ class PolicyFeature(Feature):
         from meshd.features.policy.audit import denied
         from meshd.features.policy.explain import kubeservices
 
-        cluster = self.cluster
         return [
-            kubeservices.QUERY.answered_by(partial(kubeservices.answer, cluster.kernel)),
-            denied.QUERY.answered_by(
-                partial(denied.answer, cluster, cluster.clock, self.policies, self.recorder)
-            ),
+            kubeservices.QUERY.answered_by(partial(kubeservices.answer, self.cluster.kernel)),
+            denied.QUERY.answered_by(partial(denied.answer, self.policy_ctx, self.recorder)),
         ]
 
     def _enforcement_hooks(self) -> Hooks:

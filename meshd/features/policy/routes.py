@@ -6,15 +6,13 @@ import msgspec
 
 from meshd.features.networks import networks
 from meshd.features.policy.audit import denied
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Edited, Editor
 from meshd.features.policy.explain import judging
 from meshd.features.policy.model import records, spelling
 from meshd.features.policy.model.decide import EGRESS
-from meshd.features.policy.model.records import Entry, Policies
+from meshd.features.policy.model.records import Entry
 from meshd.model import Rule
-from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import SWITCH, Call, CreateResult, Query, Route
 
@@ -89,13 +87,11 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
-def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
-    id_, network = (
-        records.id_of(entry).hex(),
-        tables.networks.display_name(entry.network) or entry.network.hex(),
-    )
+def _show(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
+    id_ = records.id_of(entry).hex()
+    network = policy_ctx.cluster.networks.display_name(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
-        source, to, exceptions = spelling.of_rule(entry, policies.of(entry.network).services)
+        source, to, exceptions = spelling.of_rule(entry, policy_ctx.policies.of(entry.network).services)
         return PolicyEntry(
             id_,
             network,
@@ -116,9 +112,9 @@ def _show(tables: Tables, policies: Policies, entry: Entry) -> PolicyEntry:
     )
 
 
-def _made(tables: Tables, policies: Policies, edited: Edited) -> CreateResult[PolicyChange]:
-    notes = judging.notes_on(tables, policies, edited.entries)
-    shown = [_show(tables, policies, each) for each in edited.entries]
+def _made(policy_ctx: PolicyContext, edited: Edited) -> CreateResult[PolicyChange]:
+    notes = judging.notes_on(policy_ctx.cluster, policy_ctx.policies, edited.entries)
+    shown = [_show(policy_ctx, each) for each in edited.entries]
     return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
@@ -127,9 +123,9 @@ def _network(tables: Tables, call: Call) -> bytes | None:
     return None if name is None else networks.resolve(tables, name).id
 
 
-async def _list_policy(tables: Tables, policies: Policies, editor: Editor, call: Call) -> list[PolicyEntry]:
+async def _list_policy(policy_ctx: PolicyContext, editor: Editor, call: Call) -> list[PolicyEntry]:
     """List the isolations and rules."""
-    found = [_show(tables, policies, entry) for _, entry in editor.entries(_network(tables, call))]
+    found = [_show(policy_ctx, entry) for _, entry in editor.entries(_network(policy_ctx.cluster, call))]
     return sorted(
         found,
         key=lambda each: (
@@ -140,7 +136,7 @@ async def _list_policy(tables: Tables, policies: Policies, editor: Editor, call:
 
 
 async def _isolate_endpoints(
-    tables: Tables, policies: Policies, editor: Editor, call: Call, body: IsolateRequest
+    policy_ctx: PolicyContext, editor: Editor, call: Call, body: IsolateRequest
 ) -> CreateResult[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
     edited = await editor.isolate(
@@ -151,15 +147,15 @@ async def _isolate_endpoints(
         audit=body.audit,
         reject=body.reject,
     )
-    return _made(tables, policies, edited)
+    return _made(policy_ctx, edited)
 
 
 async def _add_rule(
-    tables: Tables, policies: Policies, editor: Editor, call: Call, body: AllowRequest
+    policy_ctx: PolicyContext, editor: Editor, call: Call, body: AllowRequest
 ) -> CreateResult[PolicyChange]:
     """Allow connections from one selector to another."""
     edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
-    return _made(tables, policies, edited)
+    return _made(policy_ctx, edited)
 
 
 async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
@@ -167,19 +163,17 @@ async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(policy_ctx: PolicyContext, other: OtherPolicy, call: Call) -> judging.Judgement:
+async def _test_policy(policy_ctx: PolicyContext, call: Call) -> judging.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
     return await judging.judge_with_lookups(
-        policy_ctx, other, source, destination, port, network, future=call.switch("future")
+        policy_ctx, source, destination, port, network, future=call.switch("future")
     )
 
 
-async def _list_denied(
-    cluster: Cluster, policies: Policies, other: OtherPolicy, call: Call
-) -> denied.Denials:
+async def _list_denied(policy_ctx: PolicyContext, call: Call) -> denied.Denials:
     """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
-    return await denied.collect(cluster, policies, other, _network(cluster, call))
+    return await denied.collect(policy_ctx, _network(policy_ctx.cluster, call))
 
 
 ROUTES = (

@@ -17,7 +17,6 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.core.node import Node
 from meshd.core.state import edits
 from meshd.core.state.networks.lan import user_options
 from meshd.core.state.store import Change
@@ -41,7 +40,6 @@ from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, S
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.events import EventBus
-from meshd.system.agent.peers import Peers
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger("meshd.policy")
@@ -130,7 +128,7 @@ def _has_old_policy(tables: Tables, pair: Pair) -> bool:
         body = item.body
         is_new = has_new_isolation if isinstance(body, Rule) else edits.has_ancestry(item)
         if isinstance(body, records.Entry) and not is_new:
-            id_ = records.id_of(msgspec.structs.replace(body, network=pair.keeper))
+            id_ = records.id_on(body, pair.keeper)
             if (there := tables.store.get(item.kind, id_)) is None or there.dead:
                 return True
     return False
@@ -218,34 +216,79 @@ class Merger:
             if cluster.alarms.allocation_stopped or not await self._work():
                 self._pause = RETRY_ROUNDS
         elif self._pause <= 0:
-            self._late = self._late and any(_late_records(cluster, cluster.node))
+            self._late = self._late and any(_late_records(cluster))
         self._report()
 
     async def _work(self) -> bool:
         """Merge twins and copy late records. Return False if late records remain to be copied."""
         cluster = self._cluster
-        ready = [
-            pair
-            for pair in twins.pairs(cluster)
-            if self._due(pair)
-            and not why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
-        ]
-        synced = await _sync(
-            cluster, cluster.peers, {host for pair in ready for host in twins.owners(cluster, pair.twin)}
-        )
+        ready = [pair for pair in twins.pairs(cluster) if self._due(pair) and not self._why_unmergeable(pair)]
+        synced = await _sync(cluster, {host for pair in ready for host in twins.owners(cluster, pair.twin)})
         for pair in ready:
             try:
-                await _merge(cluster, self._service_ctx, self._policies, self._editor, pair, synced)
+                await self._merge(pair, synced)
             except MeshdError as error:
                 self._back_off(pair.twin, error.cause)
         late, self._late = self._late, False
-        for pair in {*_late_records(cluster, cluster.node)} if late else ():
+        for pair in {*_late_records(cluster)} if late else ():
             try:
-                await _copy(cluster, self._service_ctx, self._editor, pair)
+                await self._copy(pair)
             except MeshdError as error:
                 self._late = True
                 log.warning("a merged network's records were not copied", error=error.what, seldom=True)
         return not self._late
+
+    async def _merge(self, pair: Pair, synced: set[HostId]) -> None:
+        """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
+        cluster = self._cluster
+
+        def possible() -> bool:
+            return pair in twins.pairs(cluster) and not self._why_unmergeable(pair)
+
+        if not possible():
+            return
+        if silent := twins.owners(cluster, pair.twin) - synced:
+            raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
+        twin, keeper = (cluster.networks[id_] for id_ in pair)
+        if _copies(cluster, pair, Kind.ISOLATION):
+            await enforceable.check_isolation(cluster, pair.keeper, keeper)
+        if not possible():
+            return
+        if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
+            await update_network(
+                cluster,
+                self._service_ctx.address_ctx.grant_requests,
+                text_id(pair.keeper),
+                NetworkUpdate(labels=labels),
+            )
+        await self._copy(pair)
+        if possible():
+            await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
+
+    async def _copy(self, pair: Pair) -> None:
+        """Give the keeper the twin's policy and services, never allowing more meanwhile than in the end.
+
+        A rule that names a service would allow all ports while the service is missing, and a published
+        service must not precede the isolations.
+        """
+        cluster = self._cluster
+        async with self._editor.lock:
+            rollout, services = Rollout(cluster), _missing_services(cluster, pair)
+            names = {service.name for service in services}
+
+            def names_a_service(item: Item) -> bool:
+                return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
+
+            await rollout.commit(
+                [item for item in _copies(cluster, pair, Kind.RULE) if not names_a_service(item)]
+            )
+            await rollout.commit(_copies(cluster, pair, Kind.ISOLATION))
+            for service in services:
+                await rollout.confirm([await manage.copy(self._service_ctx, service, pair.keeper)])
+            await rollout.commit(_copies(cluster, pair, Kind.RULE))
+
+    def _why_unmergeable(self, pair: Pair) -> str:
+        return why_unmergeable(self._cluster, self._service_ctx.service_table, self._policies, pair)
 
     def _due(self, pair: Pair) -> bool:
         return self._rounds.get(pair.twin, 0) >= self._failures.get(pair.twin, _Failure()).due
@@ -261,102 +304,44 @@ class Merger:
         for twin in before.keys() - self._rounds.keys():
             cluster.alarms.clear(TWINS, text_id(twin))
         for pair in found:
-            why = why_unmergeable(cluster, self._service_ctx.service_table, self._policies, pair)
+            why = self._why_unmergeable(pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
                 failure = self._failures.get(pair.twin, _Failure())
                 cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
 
 
-async def _sync(tables: Tables, peers: Peers, hosts: set[HostId]) -> set[HostId]:
+async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
     """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
-    synced, limiter = {tables.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
+    synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
 
     async def sync(host: HostId, address: Address) -> None:
         async with limiter:
             with trio.move_on_after(SYNC_S):
-                if await peers.streams.exchange(host, address):
+                if await cluster.peers.streams.exchange(host, address):
                     synced.add(host)
 
     async with trio.open_nursery() as nursery:
-        for host in hosts.intersection(tables.alive()) - synced:
-            nursery.start_soon(sync, host, tables.members[host].address)
+        for host in hosts.intersection(cluster.alive()) - synced:
+            nursery.start_soon(sync, host, cluster.members[host].address)
     return synced
 
 
-async def _merge(
-    cluster: Cluster,
-    service_ctx: ServiceContext,
-    policies: Policies,
-    editor: Editor,
-    pair: Pair,
-    synced: set[HostId],
-) -> None:
-    """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
-
-    def possible() -> bool:
-        return pair in twins.pairs(cluster) and not why_unmergeable(
-            cluster, service_ctx.service_table, policies, pair
-        )
-
-    if not possible():
-        return
-    if silent := twins.owners(cluster, pair.twin) - synced:
-        raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
-    twin, keeper = (cluster.networks[id_] for id_ in pair)
-    if _copies(cluster, cluster.node, pair, Kind.ISOLATION):
-        await enforceable.check_isolation(cluster, pair.keeper, keeper)
-    if not possible():
-        return
-    if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
-        await update_network(
-            cluster,
-            service_ctx.address_ctx.grant_requests,
-            text_id(pair.keeper),
-            NetworkUpdate(labels=labels),
-        )
-    await _copy(cluster, service_ctx, editor, pair)
-    if possible():
-        await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
-
-
-async def _copy(cluster: Cluster, service_ctx: ServiceContext, editor: Editor, pair: Pair) -> None:
-    """Give the keeper the twin's policy and services, without allowing more at any moment than in the end.
-
-    A rule that names a service would allow all ports while the service is missing, and a published service
-    must not precede the isolations.
-    """
-    async with editor.lock:
-        rollout, services = Rollout(cluster), _missing_services(cluster, pair)
-        names = {service.name for service in services}
-
-        def names_a_service(item: Item) -> bool:
-            return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
-
-        await rollout.commit(
-            [item for item in _copies(cluster, cluster.node, pair, Kind.RULE) if not names_a_service(item)]
-        )
-        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.ISOLATION))
-        for service in services:
-            await rollout.confirm([await manage.copy(service_ctx, service, pair.keeper)])
-        await rollout.commit(_copies(cluster, cluster.node, pair, Kind.RULE))
-
-
-def _copies(tables: Tables, node: Node, pair: Pair, kind: Kind) -> list[Item]:
+def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
     """Build the records that give the keeper the twin's rules or isolations, where those are newer.
 
     A copy keeps its version, so it never revives an entry that was later removed from the keeper. Tombstones
     are not copied: a merge never removes a rule or an isolation from the keeper.
     """
     copies = []
-    for item in tables.store.live(kind):
+    for item in cluster.store.live(kind):
         body = item.body
         if not isinstance(body, records.Entry) or body.network != pair.twin:
             continue
         body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
         copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
-        if tables.store.is_newer(copy):
+        if cluster.store.is_newer(copy):
             # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
-            copies.append(node.authority.countersign(copy))
+            copies.append(cluster.node.authority.countersign(copy))
     return copies
 
 
@@ -377,11 +362,11 @@ def _merged(tables: Tables) -> list[Pair]:
     return [Pair(id_, heir) for id_ in dead if (heir := twins.heir(tables, id_))]
 
 
-def _late_records(tables: Tables, node: Node) -> Iterator[Pair]:
+def _late_records(cluster: Cluster) -> Iterator[Pair]:
     """Yield the merged twins that have records which their heirs lack."""
-    for pair in _merged(tables):
+    for pair in _merged(cluster):
         kinds = (Kind.RULE, Kind.ISOLATION)
-        if any(_copies(tables, node, pair, kind) for kind in kinds) or _missing_services(tables, pair):
+        if any(_copies(cluster, pair, kind) for kind in kinds) or _missing_services(cluster, pair):
             yield pair
 
 

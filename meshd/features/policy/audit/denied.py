@@ -10,19 +10,15 @@ import trio
 from meshd.core.state.labels import Labels
 from meshd.features.hosts import queries
 from meshd.features.policy.audit.history import End, Flow, Seen
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.audit.recorder import AT_ONCE, Recorder
 from meshd.features.policy.audit.suggest import Suggester
+from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.enforce import propagation
 from meshd.features.policy.model import requests
 from meshd.features.policy.model.peers import Role, endpoint_peer
-from meshd.features.policy.model.records import Policies
 from meshd.features.policy.model.selectors import OUTSIDE, Ports
 from meshd.model import NetworkId, text_ip
-from meshd.system.agent.clock import Clock
-from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
-from meshd.system.agent.tables import Tables
 
 # If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
 CALLERS_MAX = 3
@@ -74,15 +70,14 @@ class Denials(msgspec.Struct, frozen=True):
 QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
 
 
-async def collect(
-    cluster: Cluster, policies: Policies, other: OtherPolicy, network: NetworkId | None
-) -> Denials:
+async def collect(ctx: PolicyContext, network: NetworkId | None) -> Denials:
     """Collect the denied flows of ``network``, or of all isolated networks.
 
     All hosts are asked, because a host keeps the flows of endpoints that have ended.
     """
+    cluster, policies = ctx.cluster, ctx.policies
     isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
-    isolated |= any(other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
+    isolated |= any(ctx.other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
     hosts = propagation.policy_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
@@ -98,14 +93,9 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
     return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
-async def answer(
-    tables: Tables,
-    clock: Clock,
-    policies: Policies,
-    recorder: Recorder,
-    wanted: NetworkId | None,
-) -> Denials:
+async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | None) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
+    tables = ctx.cluster
     await recorder.read()
     async with recorder.lock:
         kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
@@ -116,9 +106,7 @@ async def answer(
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
     for network, flows in by_network.items():
-        for number, (each, seen) in enumerate(
-            _still_denied(tables, clock, policies, recorder, network, flows), 1
-        ):
+        for number, (each, seen) in enumerate(_still_denied(ctx, recorder, network, flows), 1):
             if each is not None:
                 shown[each] = seen.plus(shown.get(each))
             if not number % AT_ONCE:
@@ -140,18 +128,14 @@ async def answer(
 
 
 def _still_denied(
-    tables: Tables,
-    clock: Clock,
-    policies: Policies,
-    recorder: Recorder,
-    network: NetworkId,
-    flows: Sequence[tuple[Flow, Seen]],
+    ctx: PolicyContext, recorder: Recorder, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
 ) -> Iterator[tuple[DeniedFlow | None, Seen]]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
+    tables = ctx.cluster
     running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
     ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
-    suggester, ends = (Suggester(policies.of(network), [*running, *ended]), recorder.ends())
+    suggester, ends = (Suggester(ctx.policies.of(network), [*running, *ended]), recorder.ends())
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
     for flow, _ in flows:
@@ -161,7 +145,7 @@ def _still_denied(
                 outsiders.setdefault(_own_port(flow), set()).add(end.ip)
     shown, host = tables.networks.display_name(network) or "", tables.host_name(tables.me)
     for flow, seen in flows:
-        if not ends.is_denied(flow, clock.wall_ms() / 1000 - seen.last):
+        if not ends.is_denied(flow, ctx.cluster.clock.wall_ms() / 1000 - seen.last):
             yield None, seen
             continue
         source, destination = flow.source, flow.destination

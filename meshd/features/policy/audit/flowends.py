@@ -10,14 +10,12 @@ from meshd.core.plan import names
 from meshd.core.state.internet import host_addresses, is_public
 from meshd.features.policy.audit.deniedsets import Denied
 from meshd.features.policy.audit.history import End, Flow
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.model.decide import EGRESS, decide
 from meshd.features.policy.model.peers import Peer, Role, address_peer, endpoint_peer
-from meshd.features.policy.model.records import Policies
 from meshd.features.policy.nftables import groups
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
-from meshd.system.agent.tables import Tables
 
 ENDED_S = 3600  # how long a flow counts as denied if another policy cannot judge it again
 
@@ -36,17 +34,10 @@ _Holders = dict[bytes | str, list[Holder]]  # each list is sorted by ``ended``
 class FlowEnds:
     """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
 
-    def __init__(
-        self,
-        tables: Tables,
-        policies: Policies,
-        domain_rules: DomainRules,
-        other: OtherPolicy,
-        former: Iterable[Holder] = (),
-    ) -> None:
-        self._tables = tables
+    def __init__(self, ctx: PolicyContext, domain_rules: DomainRules, former: Iterable[Holder] = ()) -> None:
+        self._tables = ctx.cluster
         self._former = [*former]
-        self._policies, self._domains, self._other = policies, domain_rules, other
+        self._policies, self._domains, self._other = ctx.policies, domain_rules, ctx.other
         self._networks: dict[NetworkId, _Holders] = {}
 
     def flow(self, denied: Denied, at: float) -> Flow | None:

@@ -18,14 +18,12 @@ from meshd.errors import KernelError, StateError
 from meshd.features.policy.audit.deniedsets import DENIED_SETS, Denied, parse_denied
 from meshd.features.policy.audit.flowends import FlowEnds, Holder
 from meshd.features.policy.audit.history import End, Flow, History, Saved, Seen
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
+from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.model.peers import Role, endpoint_peer
-from meshd.features.policy.model.records import Policies
 from meshd.features.policy.nftables.chains import DENIED_MAX
 from meshd.model import Endpoint
-from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.policy")
@@ -43,19 +41,10 @@ AT_ONCE = 250  # flows per turn of the event loop
 class Recorder:
     """Keeps this host's denied flows."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        policies: Policies,
-        enforcer: Enforcer,
-        domain_rules: DomainRules,
-        other: OtherPolicy,
-    ) -> None:
-        self._domain_rules = domain_rules
-        self._other = other
+    def __init__(self, ctx: PolicyContext, enforcer: Enforcer, domain_rules: DomainRules) -> None:
+        self._ctx = ctx
         self._enforcer = enforcer
-        self._policies = policies
-        self._cluster = cluster
+        self._domain_rules = domain_rules
         self.history = History()
         self.waiting: list[tuple[Flow, Seen]] = []
         """The flows that the last reading left in the kernel, because one end is not fully known yet."""
@@ -69,12 +58,12 @@ class Recorder:
     @property
     def in_use(self) -> bool:
         """Whether any policy may deny a flow on this host."""
-        return bool(self._policies.networks) or self._other.is_active()
+        return bool(self._ctx.policies.networks) or self._ctx.other.is_active()
 
     def endpoint_changed(self, change: Change) -> None:
         """Remember an endpoint that has ended, and have its flows read before its addresses are reused."""
-        before, after, cluster = change.former, change.body, self._cluster
-        if not isinstance(before, Endpoint) or not self._policies.of(before.network).isolations:
+        before, after, cluster = change.former, change.body, self._ctx.cluster
+        if not isinstance(before, Endpoint) or not self._ctx.policies.of(before.network).isolations:
             return
         if isinstance(after, Endpoint) and after.created_ms == before.created_ms:
             return
@@ -88,7 +77,7 @@ class Recorder:
     async def run(self) -> None:
         """Load the history, and then read the kernel whenever an endpoint has ended."""
         async with self.lock:
-            path = Path(self._cluster.settings.host.state_dir, FILE)
+            path = Path(self._ctx.cluster.settings.host.state_dir, FILE)
             if saved := await trio.to_thread.run_sync(_load, path):
                 self.history.restore(saved)
             self._path = path
@@ -105,14 +94,14 @@ class Recorder:
 
     def ends(self, former: Iterable[Holder] = ()) -> FlowEnds:
         """Return an object that identifies and judges flows as of now."""
-        return FlowEnds(self._cluster, self._policies, self._domain_rules, self._other, former)
+        return FlowEnds(self._ctx, self._domain_rules, former)
 
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""
-        cluster, tables = self._cluster, self._enforcer.tables
+        cluster, tables = self._ctx.cluster, self._enforcer.tables
         async with self.lock:
             began, found = self._now(), dict[Element, tuple[Denied, float]]()
-            in_use = any(policy.isolations for policy in self._policies.networks.values())
+            in_use = any(policy.isolations for policy in self._ctx.policies.networks.values())
             overflowed = False
             for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
                 learned = await cluster.reconciler.learned(tables, name)
@@ -124,10 +113,10 @@ class Recorder:
                 await trio.lowlevel.checkpoint()
             if overflowed:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
-            others, now = await self._other.denied(), self._now()
+            others, now = await self._ctx.other.denied(), self._now()
             found |= {each: (denied, now) for each, denied in others.items() if denied}
             if len(others) >= DENIED_MAX:
-                self.history.gaps |= dict.fromkeys(filter(self._other.covers, cluster.networks), began)
+                self.history.gaps |= dict.fromkeys(filter(self._ctx.other.covers, cluster.networks), began)
             with trio.CancelScope(shield=True):  # or the next reading would count these packets again
                 is_urgent = await self._record(found, began)
                 pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
@@ -136,7 +125,7 @@ class Recorder:
                 if done := found.keys() - others.keys() - self._waiting_since.keys():
                     await cluster.reconciler.unlearn(tables, done)
                 if done := others.keys() - self._waiting_since.keys():
-                    await cluster.reconciler.unlearn(self._other.tables, done)
+                    await cluster.reconciler.unlearn(self._ctx.other.tables, done)
             self._former = [each for each in self._former if began - each.ended < FORMER_S]
 
     async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
@@ -181,7 +170,7 @@ class Recorder:
             log.warning("cannot save the denied flows", error=why, seldom=True)
 
     def _now(self) -> float:
-        return self._cluster.clock.wall_ms() / 1000
+        return self._ctx.cluster.clock.wall_ms() / 1000
 
 
 def _is_incomplete(flow: Flow) -> bool:

@@ -16,7 +16,7 @@ from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts import queries
 from meshd.features.networks import networks
-from meshd.features.policy.audit.otherpolicy import Flows, Opinion, OtherPolicy
+from meshd.features.policy.audit.otherpolicy import Flows, Opinion
 from meshd.features.policy.audit.suggest import Suggester
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
@@ -93,16 +93,13 @@ def snapshot_of(
 
 
 async def _resolved(
-    cluster: Cluster, policies: Policies, network: NetworkId, callers: Iterable[Endpoint], called: Selector
+    ctx: PolicyContext, network: NetworkId, callers: Iterable[Endpoint], called: Selector
 ) -> Mapping[tuple[bytes, bytes], tuple[str, ...]]:
     """Ask the callers' hosts which names they have resolved to a single address. Raises Unavailable."""
-    if not policies.of(network).selectors.domains or called.form is not Form.PREFIX:
+    cluster = ctx.cluster
+    if not ctx.policies.of(network).selectors.domains or not (ip := _single_address(called)):
         return {}
-    ip = prefix_of(called)[0].packed
-    if (
-        prefix_of(called).num_addresses > 1
-        or address_peer(cluster.networks[network], ip).role is not Role.OUTSIDE
-    ):
+    if address_peer(cluster.networks[network], ip).role is not Role.OUTSIDE:
         return {}
     hosts = {each.host for each in callers} & cluster.members.keys()
     hosts = {
@@ -136,21 +133,14 @@ def judge(
 
 
 async def judge_with_lookups(
-    ctx: PolicyContext,
-    other: OtherPolicy,
-    source: str,
-    destination: str,
-    port: str,
-    network: str,
-    *,
-    future: bool = False,
+    ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
-    """Like ``judge``, but with callers' DNS lookups and the ``other`` policy. Also raises Unavailable."""
+    """Like ``judge``, but with callers' DNS lookups and the other policy. Also raises Unavailable."""
     if isinstance(asked := _question(ctx, source, destination, port, network, future=future), Judgement):
         return asked
     id_, scene, ends, ports = asked
-    if other.covers(id_) and (call := await _service_call(ctx.cluster, id_, scene, ends, ports)):
-        return (await judge_call(ctx, other, call, source))[0]
+    if ctx.other.covers(id_) and (call := await _service_call(ctx.cluster, id_, scene, ends, ports)):
+        return (await judge_call(ctx, call, source))[0]
     service = scene.policy.services.get(ends[0].value) if ends[0].form is Form.NAME_OR_SERVICE else None
     meant = [ends[0], *([service.backends] if service else [])]
     callers = (
@@ -158,17 +148,17 @@ async def judge_with_lookups(
         for each in scene.endpoints
         if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
     )
-    scene = scene._replace(resolved=await _resolved(ctx.cluster, ctx.policies, id_, callers, ends[1]))
+    scene = scene._replace(resolved=await _resolved(ctx, id_, callers, ends[1]))
     own = _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
-    if not other.covers(id_):
+    if not ctx.other.covers(id_):
         return own
     found = _combined(
-        own, await other.test(id_, _flows(scene, ends, ports)), f"{source} to {destination}, {ports}"
+        own, await ctx.other.test(id_, _flows(scene, ends, ports)), f"{source} to {destination}, {ports}"
     )
     if not found.allowed:
         return found
     unknown, address = "the NetworkPolicy verdict is not known", _single_address(ends[1])
-    if other.is_active() and (absent := unmatched(ends, scene.endpoints, scene.policy.services)):
+    if ctx.other.is_active() and (absent := unmatched(ends, scene.endpoints, scene.policy.services)):
         hint = "meshd's own policy allows the flow; start the pod, and test again"
         raise NotFound(f"{unknown}, because {absent[0]} does not run", hint)
     if address and (pod := kubeservices.host_port_pod(ctx.cluster, id_, address, ports)):
@@ -203,9 +193,7 @@ async def _service_call(
     return call
 
 
-async def judge_call(
-    ctx: PolicyContext, other: OtherPolicy, call: Call, source: str
-) -> tuple[Judgement, str]:
+async def judge_call(ctx: PolicyContext, call: Call, source: str) -> tuple[Judgement, str]:
     """Judge a call to a Kubernetes Service by both policies, and say how to allow it. Raises Unavailable."""
     cluster, scene = ctx.cluster, snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
     if call.problem:
@@ -224,7 +212,7 @@ async def judge_call(
                 samples.setdefault((each.verdict, each.source.peer.role, each.destination.peer.role), each)
             await trio.lowlevel.checkpoint()
         own = _judgement(cluster, call.network, scene, [*samples.values()], (None, None), ways[0].ports)
-        opinion = await other.test(call.network, kubecalls.flows(call, ways))
+        opinion = await ctx.other.test(call.network, kubecalls.flows(call, ways))
         found = _combined(own, opinion, f"{source} to {call.backends(cluster)}")
         return found, "; and ".join(filter(None, (found.remedy, opinion.remedy if opinion else "")))
 
@@ -334,9 +322,7 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
         return Ruling(found.allowed, found.reason, found.remedy)
     scene = snapshot_of(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
-        scene = scene._replace(
-            resolved=await _resolved(ctx.cluster, ctx.policies, source.network, [source], parse_selector(ip))
-        )
+        scene = scene._replace(resolved=await _resolved(ctx, source.network, [source], parse_selector(ip)))
     called = scene.parties(parse_selector(ip))
     if any(each.imagined for each in called):
         return None

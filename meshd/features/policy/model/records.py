@@ -41,6 +41,11 @@ def id_of(entry: Entry) -> bytes:
     ).digest()
 
 
+def id_on(entry: Entry, network: NetworkId) -> bytes:
+    """Return the id that a rule or an isolation would have on another network."""
+    return id_of(msgspec.structs.replace(entry, network=network))
+
+
 def kind_of(entry: Entry, *, local: bool) -> Kind:
     """Return the record kind of a rule or an isolation. ``local`` means that its network is host-local."""
     if isinstance(entry, Rule):

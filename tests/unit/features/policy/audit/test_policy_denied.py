@@ -281,11 +281,9 @@ async def test_the_history_survives_a_restart_and_a_damaged_file_is_set_aside(si
 
     async def one_life():
         own = Recorder(
-            cluster,
-            cluster.features.policy.policies,
+            cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,
-            cluster.features.policy.other,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(own.run)
@@ -312,11 +310,9 @@ async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
     web, own = (
         await site.add("web", {"app": "web"}),
         Recorder(
-            cluster,
-            cluster.features.policy.policies,
+            cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,
-            cluster.features.policy.other,
         ),
     )
     async with trio.open_nursery() as nursery:
