@@ -16,7 +16,6 @@ from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_
 from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.addresses.context import AddressContext
 from meshd.features.networks.grant_requests import Refusal
 from meshd.features.networks.networks import book_for, check_gives_addresses
@@ -84,7 +83,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, int):
             return found
         if isinstance(found, Unconfirmed):
-            await wait_for_confirmation(to.cluster, to.ctx.confirmations, found)
+            await wait_for_confirmation(to.ctx, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
@@ -100,11 +99,10 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
     return _index(_try_reserve(to, space, tried, want))
 
 
-async def wait_for_confirmation(
-    cluster: Cluster, confirmations: Confirmations, unconfirmed: Unconfirmed
-) -> None:
+async def wait_for_confirmation(ctx: AddressContext, unconfirmed: Unconfirmed) -> None:
     """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
-    missing = sorted(map(cluster.host_name, await confirmations.settled(cluster, unconfirmed.grants)))
+    cluster = ctx.cluster
+    missing = sorted(map(cluster.host_name, await ctx.confirmations.settled(cluster, unconfirmed.grants)))
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
@@ -133,7 +131,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                 if isinstance(found, Unconfirmed):
                     unconfirmed = None
                     try:
-                        await wait_for_confirmation(cluster, to.ctx.confirmations, found)
+                        await wait_for_confirmation(to.ctx, found)
                     except Unavailable as error:
                         unconfirmed = error
                         tried.add(cluster.me)

@@ -101,7 +101,7 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     try:
         grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     except Unconfirmed as unconfirmed:
-        await wait_for_confirmation(cluster, ctx.confirmations, unconfirmed)
+        await wait_for_confirmation(ctx, unconfirmed)
         grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)

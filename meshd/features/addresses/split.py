@@ -6,7 +6,6 @@ sends the requests and waits.
 """
 
 from meshd import shell
-from meshd.core.node import Node
 from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
@@ -23,7 +22,6 @@ from meshd.errors import AddressInUse, Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import Recipient
-from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import by_id, is_local
 from meshd.features.networks.peer_waits import not_taken_over
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
@@ -56,9 +54,7 @@ async def _acquire_address(to: Recipient, ip: bytes) -> None:
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
         if cluster.grants.genesis(single.network) is None:
-            await _obtain_root(
-                cluster, cluster.writer, cluster.node, to.ctx.grant_requests, to.network.id, place
-            )
+            await _obtain_root(to, place)
         await obtain.reserve_exactly(to, single, place)
     except Unavailable as error:
         owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
@@ -72,14 +68,7 @@ async def _acquire_address(to: Recipient, ip: bytes) -> None:
         raise Unavailable(error.what, hint) from None
 
 
-async def _obtain_root(
-    tables: Tables,
-    writer: RecordWriter,
-    node: Node,
-    grant_requests: GrantRequests,
-    network: NetworkId,
-    place: int,
-) -> None:
+async def _obtain_root(to: Recipient, place: int) -> None:
     """Obtain a network's root grant for singly allocated addresses (``write_root``) from its creator.
 
     The same request asks for one such address, which the number ``place`` identifies.
@@ -87,20 +76,21 @@ async def _obtain_root(
     The creator must write the root grant itself. If it received a grant in its own name that it did not
     write, it would conclude that it has lost state. Raises Unavailable.
     """
-    host = creator(tables, network)
+    cluster, network = to.cluster, to.network.id
+    host = creator(cluster, network)
     if host is None:
         hint = "retry once this host has synced with the other hosts"
         raise Unavailable("this host does not know yet which host created the network", hint)
-    if host == tables.me:
-        await write_root(tables, writer, network)
-    elif host in tables.forgotten:
+    if host == cluster.me:
+        await write_root(cluster, cluster.writer, network)
+    elif host in cluster.forgotten:
         raise not_taken_over(
-            tables, node, f"host {tables.host_name(host)} created the network and was forgotten"
+            cluster, cluster.node, f"host {cluster.host_name(host)} created the network and was forgotten"
         )
-    elif host in tables.alive():
-        await grant_requests.block(host, pseudo_network_id(network), 1, place)
+    elif host in cluster.alive():
+        await to.ctx.grant_requests.block(host, pseudo_network_id(network), 1, place)
     else:
-        name = tables.host_name(host)
+        name = cluster.host_name(host)
         raise Unavailable(
             f"host {name}, which created the network and grants unpaired addresses, is not alive",
             f"bring {name} back, or omit --ip for one IP family; "
@@ -144,7 +134,7 @@ async def _split(to: Recipient, index: int) -> None:
     grant = cluster.grants.grant(key)
     if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
         await obtain.wait_for_confirmation(
-            cluster, to.ctx.confirmations, Unconfirmed(told, [key], "were split for separate allocation")
+            to.ctx, Unconfirmed(told, [key], "were split for separate allocation")
         )
 
 

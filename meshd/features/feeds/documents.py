@@ -99,7 +99,5 @@ class Documents:
         cluster, table = self._cluster, self._table
         endpoint = cluster.endpoints[id_]
         services = [table[service].name for service in table.selecting(id_)]
-        context = prometheus.Context(
-            cluster.networks.display_name(endpoint.network) or "", cluster.host_name(endpoint.host), services
-        )
-        return prometheus.target_group(id_, endpoint, context)
+        network = cluster.networks.display_name(endpoint.network) or ""
+        return prometheus.target_group(id_, endpoint, network, cluster.host_name(endpoint.host), services)

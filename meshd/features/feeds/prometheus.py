@@ -6,7 +6,7 @@ cannot set a target's address, path or job unless the operator's configuration s
 
 import re
 from collections.abc import Iterable
-from typing import NamedTuple, TypedDict
+from typing import TypedDict
 
 from meshd.core.state import labels, readiness
 from meshd.errors import BadRequest
@@ -27,15 +27,9 @@ class TargetGroup(TypedDict):
     labels: dict[str, str]
 
 
-class Context(NamedTuple):
-    """The names of an endpoint's network, host and services."""
-
-    network: str
-    host: str
-    services: Iterable[str]
-
-
-def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> TargetGroup:
+def target_group(
+    id_: EndpointId, endpoint: Endpoint, network: str, host: str, services: Iterable[str]
+) -> TargetGroup:
     """Describe one endpoint. Its target is its first address, with the port of the label metrics.port."""
     own = labels.to_mapping(endpoint.labels)
     port = own.get(PORT_LABEL, "")
@@ -44,12 +38,12 @@ def target_group(id_: EndpointId, endpoint: Endpoint, context: Context) -> Targe
     meta = {
         "endpoint": endpoint.name,
         "endpoint_id": text_id(id_),
-        "network": context.network,
-        "host": context.host,
+        "network": network,
+        "host": host,
         "ipv4": next((ip for ip in ips if ":" not in ip), ""),
         "ipv6": next((ip for ip in ips if ":" in ip), ""),
         "aliases": _comma_wrapped(endpoint.aliases),
-        "services": _comma_wrapped(context.services),
+        "services": _comma_wrapped(services),
         "readiness": readiness.overall(endpoint).state,
     }
     for key, value in own.items():

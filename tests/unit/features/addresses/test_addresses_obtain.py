@@ -211,7 +211,7 @@ async def test_three_missing_confirmers_are_named(hosts, named):
 
     one.asks.confirmed = confirmed
     with pytest.raises(Unavailable) as caught:
-        await wait_for_confirmation(one, one.features.addresses.confirmations, Unconfirmed("space", []))
+        await wait_for_confirmation(one.features.addresses.ctx, Unconfirmed("space", []))
     assert f"yet: {named}, which may inherit" in caught.value.what
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
 
