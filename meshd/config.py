@@ -85,7 +85,7 @@ MTU_MIN_V4 = 576  # RFC 791: the size that every host must be able to receive
 MTU_MIN_V6 = 1280  # RFC 8200, section 5
 SUBNETS_MAX = 16  # maximum subnets per network; each adds a grant, and a route in every container
 
-# --- kernel (kernel/, runtime/reconcile/) ---------------------------------------------------------------
+# --- kernel (kernel/, agent/reconcile/) ---------------------------------------------------------------
 # Kernel entries written per sendmsg call. Batches of 5,000 were 5 times slower with 100,000 entries.
 NETLINK_BATCH = 500
 # The size limit of one sendmsg call. With overhead, it stays below the default send buffer (208 KiB).

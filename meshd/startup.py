@@ -1,7 +1,7 @@
 """Start-up: loads the state and identity, binds the sockets, and builds the cluster object.
 
 Start-up is the same after a crash as after a clean stop. The kernel's objects are read and adopted later
-(runtime/reconcile/).
+(agent/reconcile/).
 """
 
 import contextlib

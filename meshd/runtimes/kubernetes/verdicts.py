@@ -64,7 +64,7 @@ QUERY = Query("networkpolicy-verdict", list[Side], list[SideVerdict])
 
 
 class Verdicts:
-    """Judges flows by the rules that are in force. Implements policy.others.OtherPolicy."""
+    """Judges flows by the rules that are in force. Implements policy.audit.otherpolicy.OtherPolicy."""
 
     def __init__(self, cluster: Cluster, enforcer: PodEnforcer) -> None:
         self._cluster = cluster
