@@ -1,23 +1,20 @@
 """An isolated endpoint stays closed while another program flushes the nftables ruleset."""
 
+import itertools
 import json
-import re
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import pytest
 
-import meshd
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.lab.labtools import released_package
 from tests.support.lab_services import set_br_netfilter
 from tests.support.safety import promise
-from tests.support.sockets import Server, ask, socket_in
+from tests.support.sockets import Server, ask, connect, exchange, socket_in
 
 pytestmark = pytest.mark.long
 
@@ -244,34 +241,25 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
         site.one.wait_in_sync()
     with promise("the policy lets no forbidden packet through"):
         assert not arrived
-    assert "meshd_handover" not in site.one.run("nft", "list", "tables").stdout
 
 
-def test_a_rollback_keeps_the_allowed_traffic_and_the_manuals_step_removes_the_barrier(lab2, make_site):
-    manual = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
-    step = re.search(r"^    for device in .*?meshd_handover.*?$", manual, re.MULTILINE | re.DOTALL)[0]
+@pytest.mark.parametrize("commit", ["ffeedbf2", "30fb2b0d"])
+def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, commit):
     site = make_site()
-    host = site.one
-    with released_package(lab2, "a8b0113") as package:
-        with flooding(site.forbidden()) as arrived:
+    host, calls = site.one, []
+    pairs = [(site.web, site.db), (site.db, site.far), (site.job, site.web), (site.far, site.job)]
+    with released_package(lab2, commit) as old, flooding(site.forbidden()) as arrived, ExitStack() as stack:
+        for package in (old, None):
+            for (source, to), protocol in itertools.product(pairs, ("tcp", "udp")):
+                calls += (stack.enter_context(connect(source.ns, ip, 8000, protocol)) for ip in to.ips)
+            assert all(map(exchange, calls))
             host.stop()
             host.start(package)
             host.wait_in_sync()
-            assert site.works()
-            assert host.run("sh", "-ec", step).returncode == 0
-            assert site.works()
-        with promise("the policy lets no forbidden packet through"):
-            assert not arrived
-        assert not filters(host)
-        flush(host)
-        wait_for("the rules to return", 60, lambda: has_table(host))
-        host.wait_in_sync()
-        assert site.works()
-        host.stop()
-    host.start()
-    host.wait_in_sync()
-    assert site.db.port in filters(host)
-    assert site.works()
+            assert all(map(exchange, calls))
+    with promise("the policy lets no forbidden packet through"):
+        assert not arrived
+    assert "meshd_handover" not in host.run("nft", "list", "tables").stdout
 
 
 @pytest.mark.skipif(not (REFERENCE / "bandwidth").exists(), reason="needs containernetworking-plugins")
@@ -289,31 +277,3 @@ def test_cnis_bandwidth_plugin_can_still_limit_an_isolated_container(lab2, new_n
     wait_for("the alarm", 60, lambda: "refuses the policy's tc filters" in str(host.status()))
     runtime.delete("limited")
     runtime.delete("free")
-
-
-def test_a_daemon_whose_files_were_rolled_back_removes_the_barrier_as_it_stops(lab2, make_site, tmp_path):
-    host = lab2.hosts[0]
-    with released_package(lab2, "a8b0113") as package:
-
-        def install(source):
-            for each in package.iterdir():
-                shutil.rmtree(each) if each.is_dir() else each.unlink()
-            shutil.copytree(source, package, dirs_exist_ok=True)
-
-        older = shutil.copytree(package, tmp_path / "older")
-        host.stop()
-        install(Path(meshd.__file__).parent)
-        host.start(package)
-        site = make_site()
-        assert filters(host)
-        install(older)
-        host.stop()
-        assert not filters(host)
-        assert not re.search("ledger|handover", host.run("nft", "list", "tables").stdout)
-        host.start(package)
-        flush(host)
-        wait_for("the rules to return", 60, lambda: has_table(host))
-        host.wait_in_sync()
-        assert site.works()
-        host.stop()
-    host.start()

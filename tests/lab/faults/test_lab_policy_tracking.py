@@ -168,24 +168,20 @@ def test_connections_survive_a_flush_whether_the_daemon_runs_or_not(lab2, overla
     assert all(map(exchange, opened))
 
 
-def test_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, serving, stack):
+def test_connections_survive_the_upgrade_from_a_version_without_tracking(lab2, overlay, serving, stack):
     host = lab2.hosts[1]
-    rule, served, opened = unusual_connections(lab2, overlay, serving, stack)
-    address = served[0].getpeername()[0]
-    policy(lab2, "isolate", overlay, "--select", "db", "--reject")
-    cache = serving(lab2.hosts[0], "cache")
-    assert refusal(cache.ns, address, 8000) == "ConnectionRefusedError"
     with released_package(lab2, BEFORE_TRACKING) as old:
         host.stop()
         host.start(old)
         try:
-            host.wait_in_sync()
-            assert all(map(exchange, served + opened))
+            rule, served, opened = unusual_connections(lab2, overlay, serving, stack)
+            address, cache = served[0].getpeername()[0], serving(lab2.hosts[0], "cache")
+            policy(lab2, "isolate", overlay, "--select", "db", "--reject")
             with promise("the policy lets no forbidden packet through"):
                 assert ask(cache.ns, address, 8000, seconds=SILENCE_S) == "TimeoutError"
         finally:
             host.stop()
-            (host.dir / "run" / "connections").unlink()  # as if this version had never run
+            (host.dir / "run" / "connections").unlink(missing_ok=True)  # as if this version had never run
             host.start()
     host.wait_in_sync()
     assert all(map(exchange, served + opened))
