@@ -62,8 +62,7 @@ class NarrowRoutes:
 
 
 def _limit(route: Route, mtu: int) -> TableRoute:
-    # After a rollback, 0.2.1471 ignores only the kernel's protocol. It would try forever to delete a route
-    # with meshd's, and report any other as foreign.
+    # Release 0.2.1559 also recognises these routes by their metric and the kernel's protocol.
     to, hops = Prefix.host(route.ip), (Hop(route.dev),)
     return TableRoute(route.table, to, hops, LIMIT_METRIC, mtu=mtu, protocol=KERNEL_PROTOCOL)
 

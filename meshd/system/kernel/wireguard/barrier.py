@@ -7,8 +7,7 @@ priority 0 to every later rule that has no explicit priority, which reverses the
 While the WireGuard device is down or missing, a second route leads into the *sink*: a veth pair on which no
 neighbour answers. Two simpler designs fail:
 
-* An ``unreachable`` route has no device, so systemd-networkd deletes it. It would also block the tunnel after
-  a rollback to an earlier version, whereas that version deletes the sink as a stale device.
+* An ``unreachable`` route has no device, so systemd-networkd deletes it.
 * An empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then skip the route.
 
 Hosts with VRFs often move the rule for the local table behind other rules. So we add a rule that looks up the
