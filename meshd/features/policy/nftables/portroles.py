@@ -1,11 +1,13 @@
-"""The nftables rules that keep isolated endpoints' TCP connections open across an upgrade and a rollback.
+"""The nftables rules that keep isolated endpoints' TCP connections open in an upgrade from 0.1.0.
 
-Earlier versions did not track TCP connections. They remembered one role for each port of an endpoint: low
+That version did not track TCP connections. It remembered one role for each port of an endpoint: low
 ports serve and high ports call, except for those in the sets ``serving`` and ``calling``.
 
-``roles`` keeps those sets current, for an earlier version to find after a rollback. ``adopt`` reads them only
-for the bridge ports that an earlier version had isolated (set ``legacy``), and only for connections that have
-no entry yet.
+``adopt`` reads those sets only for the bridge ports that it had isolated (set ``legacy``), and only for
+connections that have no entry yet.
+
+``roles`` keeps the sets current. It stays because the table's text must equal that of release 0.2.1559. After
+a rollback, that release would otherwise recreate the table, and lose the connections that open meanwhile.
 """
 
 from meshd.core.plan.elements import SetSpec
