@@ -233,11 +233,6 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
             second.up("80")
             until("the port is closed", lambda: answers(here) == answers(there) == {"none"})
             until("the blog is no backend", lambda: backends(there) == ["shop"] * 2)
-
-            run(there, earlier)  # one step back
-            second("up", "-d", "--force-recreate")
-            until("both replicas serve", lambda: backends(here) == ["shop"] * 2)
-            assert service(there)["ips"] == service(here)["ips"]
         finally:
             run(there, None)
 

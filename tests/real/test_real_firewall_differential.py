@@ -241,8 +241,9 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(pa
         install(host, old)
         site.attach_app()
         site.start_docker(archive, **CONTAINERS)
-        assert ("lan>db", 4) in site.open("lan>db")
         host.sh(f"iptables -I DOCKER-USER -i eth0 -s {LAN[4]} -p tcp --dport 80 -o mo+ -j DROP")
+        holes = {("lan>db", 4), ("app>db", 4), ("app>private", 4), ("lan>8081", 4)}
+        wait_for("the old version's holes", lambda: holes <= site.open(*(path for path, _ in holes)), 60)
 
         host.sh(
             install(host, packages[VERSION])
@@ -252,19 +253,8 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(pa
         )
         wait_ready(host)
         wait_in_sync(host)
+        found = site.open("lan>db", *INTO_DOCKER, *OWN)
         with promise(OPENS_NOTHING):
-            assert ("lan>db", 4) not in site.open("lan>db")
-
-        holes = {("app>db", 4), ("app>private", 4), ("lan>8081", 4)}
-        paths = (*INTO_DOCKER, *OWN)
-        for package, expected in ((old, holes), (packages[VERSION], set())):
-            install(host, package)
-            if package == old:  # a rollback step in the changelog; the table would keep `private` closed
-                host.sh("nft delete table inet meshd_transit")
-            wait_ready(host)
-            wait_in_sync(host)
-            found = site.open(*paths)
-            with promise(OPENS_NOTHING):
-                assert found & holes <= expected
-            assert (found & holes, both("app>lan") <= found) == (expected, True)
+            assert not found & holes
+        assert both("app>lan") <= found
         assert "meshd" not in host.sh("iptables -S DOCKER-USER")

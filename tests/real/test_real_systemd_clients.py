@@ -12,7 +12,7 @@ from tests.support.safety import promise
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 HELPER = "meshd-clients.service"
-WITHOUT_CLIENTS = "a8b0113"  # a released commit
+WITHOUT_CLIENTS = "ffeedbf2"  # a released commit
 
 
 def helper_pid(host: BootedHost) -> int:

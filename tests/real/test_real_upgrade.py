@@ -1,4 +1,4 @@
-"""A running cluster of the released version goes to this one, host by host, and one step back. Programs that were written for
+"""A running cluster of the released version goes to this one, host by host, and back if it can. Programs that were written for
 the released version go on: every command here is that version's own, whichever daemon answers.
 
 From one package of this version to another: test_real_systemd.py. What the next version may add:
@@ -23,8 +23,10 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-RELEASES = ("564cdd5", "a2fc07c", "a8b0113", "ffeedbf2")
-"""Released commits. CI tests the upgrade from the last one, without the Debian package."""
+OLDEST_ROLLBACK = "ffeedbf2"
+"""CI tests the upgrade from this release and the rollback to it, without the Debian package."""
+ROLLBACKS = (OLDEST_ROLLBACK, "30fb2b0d")
+RELEASES = ("564cdd5", "a2fc07c", "a8b0113", *ROLLBACKS)
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -38,8 +40,9 @@ NETWORKS = {
 class Released:
     """The released version: ``package`` runs as a daemon, ``ask`` runs its commands."""
 
-    def __init__(self, lab: Lab, package: Path) -> None:
+    def __init__(self, lab: Lab, commit: str, package: Path) -> None:
         self.lab = lab
+        self.commit = commit
         self.package = package
 
     def ask(self, host: Host, *words: str) -> Any:
@@ -81,10 +84,14 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     made.down()
 
 
-@pytest.fixture(params=[*RELEASES[:-1], pytest.param(RELEASES[-1], marks=pytest.mark.ci)])
+@pytest.fixture(
+    params=[
+        pytest.param(each, marks=pytest.mark.ci) if each == OLDEST_ROLLBACK else each for each in RELEASES
+    ]
+)
 def released(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Released]:
     with released_package(lab, request.param) as package:
-        yield Released(lab, package)
+        yield Released(lab, request.param, package)
 
 
 def make_cluster(lab: Lab, released: Released) -> None:
@@ -134,7 +141,8 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
         runtimes[host.name].add("pod", f"/run/netns/{lab.container(f'pod-{host.number}')}")
     agree(hosts)
     networks = {*NETWORKS}
-    for step, package in (("up", None), ("back", released.package)):
+    back = [("back", released.package)] if released.commit in ROLLBACKS else []
+    for step, package in (("up", None), *back):
         for number, host in enumerate(hosts):
             before = kept(hosts)
             with pings_between(*containers[BLUE]):  # though each version writes the rows anew
@@ -186,7 +194,7 @@ def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_pac
     try:
         form(lan, old)
         first, second = lan.hosts
-        for package in (new, old):
+        for package in (new, old) if commit in ROLLBACKS else (new,):
             # a `meshctl run` of the version before ends its endpoint though its files were replaced
             with pinged(second, first):
                 for host in lan.hosts:

@@ -198,7 +198,7 @@ def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(w
 
 
 @pytest.mark.long
-def test_names_work_across_a_rollback_and_an_upgrade_on_systemds_socket(world):
+def test_names_work_across_an_upgrade_on_systemds_socket(world):
     host, web = world.host, world.web
     dnssite.use_resolv_conf(host, f"search corp.example\nnameserver {FIRST}\n", until=FIRST)
     command = subprocess.Popen(
@@ -210,7 +210,7 @@ def test_names_work_across_a_rollback_and_an_upgrade_on_systemds_socket(world):
         host.stop()
         listen = functools.partial(bind, Address(MESHD, NAME_PORT), socket.SOCK_DGRAM)
         with dnssite.within(host.ns, listen) as passed, released_package(world.lab, "a2fc07c") as earlier:
-            for package in (None, earlier, None):
+            for package in (earlier, None):
                 host.start(package, Manager(sockets={"dns": passed}))
                 wait_redirected(world)
                 # A lone host keeps the earlier version's surplus routing rules for a minute.

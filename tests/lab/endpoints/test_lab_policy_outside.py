@@ -328,8 +328,12 @@ def test_a_released_host_reads_no_new_rule_as_allowing_more_and_its_own_rule_kee
     def has_alarm():
         return any(f"allow nothing on {host.name}" in line for line in net.two.status()["health"])
 
-    with released_package(world.lab, "a8b0113") as released:
+    host.stop()
+    with released_package(world.lab, "ffeedbf2") as between:  # a host goes back one release at a time
+        host.start(between)
+        host.wait_in_sync()
         host.stop()
+    with released_package(world.lab, "a8b0113") as released:
         try:
             host.start(released)
             host.wait_in_sync()

@@ -293,14 +293,11 @@ def test_a_vrf_neither_takes_the_tunnels_traffic_nor_keeps_its_device(pair: Pair
     pair.sh(f"ip link delete red; {RESTORE_LOCAL_TABLE}")
 
 
-def test_rollback_and_upgrade_lose_no_packet_and_leave_nothing_that_blocks_the_tunnel(pair: Pair) -> None:
-    host, device = pair.host, wireguard.device(pair.host)
+def test_an_upgrade_adds_the_barriers_and_loses_no_packet(pair: Pair) -> None:
+    host = pair.host
     with released_package(pair.lab, BEFORE_BARRIERS) as package, pair.watched():
-        with pings_between(pair.here, pair.there):
-            host.stop()
-            host.start(package)
-            host.wait_in_sync()
-        pair.sh(f"ip link set {device} down")  # the earlier version puts back only its own routes
+        host.stop()
+        host.start(package)
         pair.settle()
         pair.sh("ip -6 rule del pref 53 lookup local; ip route flush table local proto 109")
         with pings_between(pair.here, pair.there):
