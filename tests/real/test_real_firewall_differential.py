@@ -241,9 +241,14 @@ def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(pa
         install(host, old)
         site.attach_app()
         site.start_docker(archive, **CONTAINERS)
+        assert ("lan>db", 4) in site.open("lan>db")
         host.sh(f"iptables -I DOCKER-USER -i eth0 -s {LAN[4]} -p tcp --dport 80 -o mo+ -j DROP")
+        # The old version adds its rules only to a firewall that drops by default.
+        host.sh("iptables -P FORWARD DROP; systemctl restart meshd")
+        wait_in_sync(host)
+        host.sh("iptables -P FORWARD ACCEPT")
         holes = {("lan>db", 4), ("app>db", 4), ("app>private", 4), ("lan>8081", 4)}
-        wait_for("the old version's holes", lambda: holes <= site.open(*(path for path, _ in holes)), 60)
+        assert holes <= site.open("lan>db", *INTO_DOCKER, *OWN)
 
         host.sh(
             install(host, packages[VERSION])
