@@ -1,8 +1,9 @@
 """docs/reference/resources.md: the kernel resources of meshd and of other programs."""
 
 from meshd.core.plan import marks
-from meshd.core.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Space
+from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Space
 from tests.reference.markdown import code, document, table
+from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
 INTRODUCTION = """
 These are the numbers and names that meshd uses in a host's kernel. Keep your own rules and other programs away from them.
@@ -52,4 +53,9 @@ def page() -> str:
         blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Program", "Value", "Purpose"), rows)]
     inside = [(each.space.value, _value(each.space, each.value), each.purpose) for each in IN_CONTAINERS]
     blocks += ["## Inside containers", table(("Resource", "Value", "Purpose"), inside)]
-    return document("Kernel resources reference", "meshd/core/plan/inventory.py", INTRODUCTION, *blocks)
+    return document(
+        "Kernel resources reference",
+        "meshd/core/plan/inventory.py and tests/reference/otherprograms.py",
+        INTRODUCTION,
+        *blocks,
+    )

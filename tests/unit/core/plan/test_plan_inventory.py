@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from meshd.core.plan import claims
-from meshd.core.plan.inventory import IN_CONTAINERS, NEIGHBOURS, ON_HOST, OVERLAPS, Claim, Space, priority
+from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Claim, Space, priority
+from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
 
 def units(owner, space, value):
