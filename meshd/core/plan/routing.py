@@ -1,7 +1,7 @@
 """RouteSet: the routing rules and routes that one feature wants on the host.
 
 A feature says which shapes of rules and routes are its own, and puts those that it wants. The reconciler
-adds, repairs and deletes them (agent/routing.py). docs/guides/routing.md describes that for operators.
+adds, repairs and deletes them (agent/routing.py). docs/internals/routing.md describes that for operators.
 
 Routes that follow from a network's records alone are planned with its devices instead (objects.Route).
 """

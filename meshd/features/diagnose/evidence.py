@@ -388,7 +388,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
     """List the missing kernel objects that this path needs."""
     network = bytes.fromhex(asked.network)
     devices = {names.bridge(network), names.vxlan(network)}
-    words = {f"dev {device}" for device in devices}
+    words = {*map(kinds.LINK.text, devices)}
     hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in asked.ends]
     about = {word for end in asked.ends for word in (end.ip, end.mac, names.veth(bytes.fromhex(end.id)))}
     about |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
