@@ -60,12 +60,6 @@ def run(
     return output
 
 
-def change(own_events: OwnEvents, commands: list[str], about: str) -> None:
-    """Run nft commands, if there are any, as one transaction. Raises KernelError like ``run``."""
-    if commands:
-        run(own_events, ["-f", "-"], "\n".join(commands) + "\n", about=about)
-
-
 def deletion(table: str, families: Iterable[str]) -> str:
     """Return an nft script that deletes ``table`` in each of ``families``.
 
