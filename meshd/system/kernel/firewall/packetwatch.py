@@ -91,6 +91,11 @@ class Rule(NamedTuple):
     chain: str
     handle: int
 
+    def describe(self, text: str) -> str:
+        """Describe the rule or drop policy. ``text`` is the rule in nft syntax, or "" if unknown."""
+        what = f"'{text}'" if text else "a rule" if self.handle else "policy drop"
+        return f"{what} in chain {self.chain} of table {self.family} {self.table}"
+
 
 class FlowTrace(NamedTuple):
     """The result of tracing one flow, which is the set of packets that match certain nft expressions."""
@@ -184,13 +189,13 @@ class PacketWatch:
     def _summarise(self, trail: "_FlowEvents", *, complete: bool) -> FlowTrace:
         changed, changed_by, change = "", None, ""
         for rule in [*trail.matched][:RULES_READ_MAX]:
-            text = self._rule(rule)
-            if found := _CHANGES.search(_NO_STATEMENTS.sub("", text.partition("' in chain ")[0])):
-                changed, changed_by, change = text, rule, found[1].lower()
+            text = self._rule_text(rule)
+            if found := _CHANGES.search(_NO_STATEMENTS.sub("", text)):
+                changed, changed_by, change = rule.describe(text), rule, found[1].lower()
                 break
         return FlowTrace(
             frozenset(trail.counts),
-            self._rule(trail.drop) if trail.drop else "",
+            trail.drop.describe(self._rule_text(trail.drop)) if trail.drop else "",
             trail.drop,
             changed,
             changed_by,
@@ -246,21 +251,18 @@ class PacketWatch:
             parts.append("}")
         return "\n".join(parts) + "\n"
 
-    def _rule(self, found: Rule) -> str:
-        """Describe an nftables rule as text. If its handle is 0, describe the chain's drop policy."""
-        family, table, chain, handle = found
-        where = f"chain {chain} of table {family} {table}"
+    def _rule_text(self, rule: Rule) -> str:
+        """Return a rule in nft syntax, or "" if it is a chain's policy or cannot be listed."""
+        family, table, chain, handle = rule
         if not handle:
-            return f"policy drop in {where}"
+            return ""
         try:
             listed = nfttool.run(self._own_events, ["-a", "-s", "list", "chain", family, table, chain])
         except KernelError:  # nft cannot list a chain that is gone, or whose name is an nft keyword
-            return f"a rule in {where}"
-        rule, mark = "a rule", f" # handle {handle}"
-        for line in listed.splitlines():
-            if line.endswith(mark):
-                rule = f"'{line.removesuffix(mark).strip()}'"
-        return f"{rule} in {where}"
+            return ""
+        mark = f" # handle {handle}"
+        lines = [line for line in listed.splitlines() if line.endswith(mark)]
+        return lines[-1].removesuffix(mark).strip() if lines else ""
 
 
 class _Event(NamedTuple):
