@@ -16,6 +16,7 @@ import msgspec
 
 from meshd.errors import KernelError
 from meshd.features.diagnose.facts import Route
+from meshd.system.kernel import interfaces
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
 
@@ -33,6 +34,7 @@ REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_
 REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
 FR_ACT_TO_TBL, FIB_RULE_INVERT = 1, 2
 NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
+name_of = interfaces.name_of
 
 
 class Packet(NamedTuple):
@@ -66,14 +68,6 @@ def look_up(
         return found
     _, index, address = max(connected, key=lambda each: each[0])
     return msgspec.structs.replace(found, subnet=str(address.network), subnet_device=name_of(index))
-
-
-def name_of(index: int) -> str:
-    """Return an interface's name, or "" if there is no such interface."""
-    try:
-        return socket.if_indextoname(index)
-    except OSError:
-        return ""
 
 
 def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:

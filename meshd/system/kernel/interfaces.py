@@ -9,3 +9,11 @@ def names() -> dict[int, str]:
     """Return each interface's name by its index. Raises KernelError, for example without file descriptors."""
     with failures.as_kernel_error("listing the network interfaces"):
         return dict(socket.if_nameindex())
+
+
+def name_of(index: int) -> str:
+    """Return an interface's name, or "" if there is no such interface."""
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return ""

@@ -24,6 +24,7 @@ from meshd.model import text_ip
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import foreign, nftelements, nfttool
 from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
@@ -201,7 +202,7 @@ class PacketWatch:
             changed_by,
             change,
             dict(trail.counts) if complete else {},
-            {stage: _name(*indexes) for stage, indexes in trail.devices.items() if len(indexes) == 1},
+            {stage: name_of(*indexes) for stage, indexes in trail.devices.items() if len(indexes) == 1},
             trail.marks,
             trail.to_mac,
             tuple(map(text_ip, sorted(trail.asked - trail.answered))),
@@ -378,13 +379,6 @@ def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[st
         elif rule.handle and not rule.table.startswith(MARK) and SUFFIX not in rule.table:
             trail.matched[rule] = None
     return found, complete
-
-
-def _name(index: int) -> str:
-    try:
-        return socket.if_indextoname(index)
-    except OSError:
-        return ""
 
 
 def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
