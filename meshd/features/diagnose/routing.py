@@ -7,7 +7,6 @@ routing table is too large to read unfiltered.
 
 import errno
 import socket
-import struct
 from collections.abc import Iterable
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_network
 from typing import Any, NamedTuple
@@ -19,20 +18,15 @@ from meshd.features.diagnose.facts import Route
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
+from meshd.system.kernel.rows import hostroutes
+from meshd.system.kernel.rows.hostroutes import RTA_DPORT, RTA_DST, RTA_IP_PROTO, RTA_SRC, RTM_GETROUTE
+from meshd.system.kernel.rows.rules import FIB_RULE_INVERT, FR_ACT_TO_TBL
 
-RTM_NEWROUTE, RTM_GETROUTE = 24, 26
-RTA_DST, RTA_SRC, RTA_IIF, RTA_MARK, RTA_IP_PROTO, RTA_DPORT = 1, 2, 3, 16, 27, 29
-RTMSG = struct.Struct(
-    "=8BI"
-)  # struct rtmsg: family, destination and source prefix lengths, tos, table, protocol, scope, type, flags
-RTM_F_FIB_MATCH = 0x2000  # return the routing table entry that matched, like `ip route get fibmatch`
-# Makes the kernel report the route's routing table. IPv4 only: IPv6 does so anyway, and rejects the flag.
-RTM_F_LOOKUP_TABLE = 0x1000
+RTA_IIF, RTA_MARK = 3, 16
 MAIN, LOCAL = 254, 255
 RTN_LOCAL = 2
 REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_* use the same numbers
 REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
-FR_ACT_TO_TBL, FIB_RULE_INVERT = 1, 2
 NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
 name_of = interfaces.name_of
 
@@ -72,7 +66,7 @@ def look_up(
 
 def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
     """Describe the route of a packet. Raises KernelError if the kernel rejects the packet."""
-    flags = RTM_F_FIB_MATCH | (RTM_F_LOOKUP_TABLE if _family(packet) == socket.AF_INET else 0)
+    flags = hostroutes.RTM_F_FIB_MATCH | (0 if ":" in packet.destination else hostroutes.RTM_F_LOOKUP_TABLE)
     resolved, entry = _get(link, packet, 0), _get(link, packet, flags)
     table, index, gateway = entry.get("RTA_TABLE"), resolved.get("RTA_OIF") or 0, resolved.get("RTA_GATEWAY")
     rules = () if table in (MAIN, LOCAL) else _rules(ip, packet)
@@ -89,12 +83,12 @@ def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | Non
     """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
     kind, routes = REJECT_BY_ERRNO.get(error), []
     if kind is not None:
-        request = frames.request(RTM_GETROUTE, 0, RTMSG.pack(_family(packet), 0, 0, 0, 0, 0, 0, kind, 0))
+        request = frames.request(RTM_GETROUTE, 0, hostroutes.header(_family(packet), kind=kind))
         routes = [
             _decoded(chunk[start:end])
             for chunk in link.dump(request, settled=False)
             for message, _, start, end in frames.split(chunk)
-            if message == RTM_NEWROUTE
+            if message == hostroutes.RTM_NEWROUTE
         ]
     covering = [each for each in routes if ip_address(packet.destination) in ip_network(_prefix(each))]
     for rule in _rules(ip, packet):
@@ -114,7 +108,7 @@ def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | Non
 def _get(link: Netlink, packet: Packet, flags: int) -> Any:
     destination = ip_address(packet.destination)
     bits = destination.max_prefixlen
-    body = RTMSG.pack(_family(packet), bits, bits if packet.source else 0, 0, 0, 0, 0, 0, flags)
+    body = hostroutes.header(_family(packet), bits, source_bits=bits if packet.source else 0, flags=flags)
     body += frames.attribute(RTA_DST, destination.packed) + frames.u32(RTA_MARK, packet.mark)
     body += frames.attribute(RTA_IP_PROTO, bytes([packet.protocol]))
     if packet.source:

@@ -23,14 +23,7 @@ from meshd.system.kernel.devices.linkdump import LinkInfo
 from meshd.system.kernel.host import offload
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rows import addresses, hostroutes
-from meshd.system.kernel.rows.hostroutes import (
-    RTA_DST,
-    RTA_OIF,
-    RTA_PREFSRC,
-    RTM_GETROUTE,
-    RTMSG,
-    RTN_UNICAST,
-)
+from meshd.system.kernel.rows.hostroutes import RTA_OIF, RTA_PREFSRC, RTMSG, RTN_UNICAST
 
 INWARD = ("dummy", "vxlan")
 """Kinds of device whose addresses other hosts cannot reach directly.
@@ -112,9 +105,8 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
     ``device`` restricts the lookup to one ifindex. Return None if there is no route, or if the destination is
     one of this host's own addresses.
     """
-    body = hostroutes.header(frames.family(destination), 8 * len(destination))
-    body += frames.attribute(RTA_DST, destination) + (frames.u32(RTA_OIF, device) if device else b"")
-    (answer,) = link.get([frames.request(RTM_GETROUTE, 0, body)])
+    through = frames.u32(RTA_OIF, device) if device else b""
+    (answer,) = link.get([hostroutes.get_request(destination, more=through)])
     if isinstance(answer, KernelError) or RTMSG.unpack_from(answer, frames.HEADER_BYTES)[7] != RTN_UNICAST:
         return None
     return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size).get(RTA_PREFSRC)

@@ -11,7 +11,6 @@ from meshd.system.kernel import failures, interfaces
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rows import addresses, hostroutes
 
-RTA_SRC = 2
 STRICT = 1  # the value of rp_filter
 
 # Addresses that only a default route covers. They are looked up, and nothing is sent to them.
@@ -49,10 +48,7 @@ def read() -> list[Uplink]:
 
 def _egress_ifindex(link: netlink.Netlink, destination: bytes, source: bytes = b"") -> int:
     """Return the ifindex through which the host routes a packet, or 0 if it has no route."""
-    body = hostroutes.header(frames.family(destination), 8 * len(destination), source_bits=8 * len(source))
-    body += frames.attribute(hostroutes.RTA_DST, destination)
-    body += frames.attribute(RTA_SRC, source) if source else b""
-    (answer,) = link.get([frames.request(hostroutes.RTM_GETROUTE, 0, body)])
+    (answer,) = link.get([hostroutes.get_request(destination, source)])
     if isinstance(answer, KernelError):
         return 0
     attrs = frames.attributes(answer, frames.HEADER_BYTES + hostroutes.RTMSG.size)

@@ -17,10 +17,12 @@ from meshd.system.kernel.netlink import frames, netlink
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
+RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 RTA_METRICS, RTAX_LOCK, RTAX_MTU = 8, 1, 2
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
 RTM_F_FIB_MATCH = 0x2000  # makes a lookup return the table's entry, without what the kernel has learned
+RTM_F_LOOKUP_TABLE = 0x1000  # without this flag, an IPv4 lookup always names the main table; IPv6 refuses it
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
 HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
@@ -71,9 +73,17 @@ def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
     return [_message(RTM_DELROUTE, 0, route, index) for route in routes]
 
 
-def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
-    """Pack a dump request. ``protocol`` 0 selects routes of any protocol."""
-    return frames.request(RTM_GETROUTE, 0, header(family, protocol=protocol) + frames.u32(RTA_TABLE, table))
+def dump_request(family: int, table: int, protocol: int = 0, kind: int = 0) -> bytes:
+    """Pack a dump request. A ``protocol`` or ``kind`` of 0 selects all."""
+    body = header(family, protocol=protocol, kind=kind) + frames.u32(RTA_TABLE, table)
+    return frames.request(RTM_GETROUTE, 0, body)
+
+
+def get_request(destination: bytes, source: bytes = b"", *, more: bytes = b"", flags: int = 0) -> bytes:
+    """Pack a route lookup, like ``ip route get``. ``more`` holds further attributes."""
+    body = header(frames.family(destination), 8 * len(destination), source_bits=8 * len(source), flags=flags)
+    body += frames.attribute(RTA_DST, destination) + (frames.attribute(RTA_SRC, source) if source else b"")
+    return frames.request(RTM_GETROUTE, 0, body + more)
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> tuple[int, int]:

@@ -100,8 +100,7 @@ class Routing:
         return {entry: error for entry, error in zip(requests, answers, strict=True) if error}
 
     def _dump(self, version: int, table: int, protocol: int, kind: int = 0) -> Iterator[frames.Parsed]:
-        body = hostroutes.header(_FAMILIES[version], protocol=protocol, kind=kind)
-        request = frames.request(hostroutes.RTM_GETROUTE, 0, body + frames.u32(hostroutes.RTA_TABLE, table))
+        request = hostroutes.dump_request(_FAMILIES[version], table, protocol, kind)
         chunks = netlink.dump_unless(self._link, request, _NO_TABLE)
         for head, attrs in frames.parse(chunks, hostroutes.RTM_NEWROUTE, RTMSG):
             # A kernel without IPv6 answers with the routes of all other families.

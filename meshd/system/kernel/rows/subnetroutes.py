@@ -13,7 +13,6 @@ from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rows import hostroutes
 from meshd.system.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTPROT_KERNEL
 
-RTM_F_LOOKUP_TABLE = 0x1000  # without this flag, an IPv4 lookup always names the main table; IPv6 refuses it
 _IPV6_METRIC = 256  # IP6_RT_PRIO_ADDRCONF
 
 
@@ -45,11 +44,9 @@ def restore(link: netlink.Netlink, routes: Iterable[Route]) -> list[Route]:
 def _lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
     """Return an address's subnet route, and a request for the route to an ordinary address in that subnet."""
     subnet = ipaddress.ip_network((addr.ip, addr.prefix), strict=False)
-    flags = hostroutes.RTM_F_FIB_MATCH | (RTM_F_LOOKUP_TABLE if subnet.version == 4 else 0)
-    body = hostroutes.header(frames.family(addr.ip), subnet.max_prefixlen, flags=flags)
-    body += frames.attribute(RTA_DST, subnet[-2].packed) + frames.u32(RTA_OIF, index)
+    flags = hostroutes.RTM_F_FIB_MATCH | (hostroutes.RTM_F_LOOKUP_TABLE if subnet.version == 4 else 0)
     route = Route(addr.dev, subnet.network_address.packed, addr.ip, addr.prefix)
-    return route, frames.request(hostroutes.RTM_GETROUTE, 0, body)
+    return route, hostroutes.get_request(subnet[-2].packed, more=frames.u32(RTA_OIF, index), flags=flags)
 
 
 def _addition(route: Route, index: int) -> bytes:

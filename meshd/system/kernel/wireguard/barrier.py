@@ -43,10 +43,8 @@ from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTA_TABLE, RTMSG
+from meshd.system.kernel.rows.hostroutes import RTA_DPORT, RTA_IP_PROTO, RTA_OIF, RTA_TABLE, RTMSG
 from meshd.system.kernel.rows.routing import Refused, Routing
-
-RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 
 # The MTU of the veth pair that discards tunnel packets while WireGuard is down. If it were smaller than the
 # packets, the VXLAN device would tell containers to lower their path MTU.
@@ -185,8 +183,6 @@ def _is_sink(seen: linkdump.LinkInfo) -> bool:
 
 def _lookup(want: Tunnel, peer: bytes) -> bytes:
     """Pack the route lookup that a VXLAN device makes for a packet to a peer."""
-    body = hostroutes.header(socket.AF_INET6, 128, source_bits=128)
-    body += frames.attribute(RTA_DST, peer) + frames.attribute(RTA_SRC, want.address)
-    body += frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
-    body += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))
-    return frames.request(hostroutes.RTM_GETROUTE, 0, body)
+    udp = frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
+    udp += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))
+    return hostroutes.get_request(peer, want.address, more=udp)
