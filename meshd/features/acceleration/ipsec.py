@@ -6,7 +6,7 @@ match today may do so once a host joins or a NAT rule is added.
 
 import errno
 import socket
-from contextlib import closing, suppress
+from contextlib import suppress
 
 import trio
 
@@ -45,10 +45,7 @@ async def wait_for_change(events: socket.socket) -> None:
 
 def has_policies() -> bool:
     """Return whether this namespace has a policy, or blocks packets by default. Raises KernelError."""
-    with (
-        failures.as_kernel_error("reading the IPsec policies"),
-        closing(netlink.Netlink(NETLINK_XFRM)) as link,
-    ):
+    with netlink.connect("reading the IPsec policies", NETLINK_XFRM) as link:
         requests = [
             frames.request(kind, frames.ACK, bytes(4)) for kind in (XFRM_MSG_GETSPDINFO, XFRM_MSG_GETDEFAULT)
         ]

@@ -4,14 +4,13 @@ import contextlib
 import errno
 import functools
 import ipaddress
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.host.verdicts import Packet
 from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
-from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall import extensions, nftelements, nfttool
 from meshd.system.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.system.kernel.netlink import frames, netlink
@@ -86,7 +85,7 @@ class Table:
             return
         family, name = self._place
         request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
-        with _netfilter() as link:
+        with netlink.connect(_ABOUT, netlink.NETLINK_NETFILTER) as link:
             chunks = link.dump(request)
         kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
         for _, attrs in frames.parse(chunks, kind, nftelements.NFGENMSG):
@@ -129,19 +128,10 @@ class Firewalls:
         return self._tables[family, name]
 
 
-@contextlib.contextmanager
-def _netfilter() -> Iterator[netlink.Netlink]:
-    with (
-        failures.as_kernel_error(_ABOUT),
-        contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link,
-    ):
-        yield link
-
-
 def is_owned(family: str, table: str) -> bool:
     """Return whether an nftables table has the flag ``owner``, so that only its creator can change it."""
     request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
-    with _netfilter() as link:
+    with netlink.connect(_ABOUT, netlink.NETLINK_NETFILTER) as link:
         (answer,) = link.get([request])
     return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
 
@@ -167,7 +157,7 @@ def topology() -> tuple[list[Sender], list[str]]:
     There is one Sender for each address of each bridge. If the host has none of our bridges, there is one
     Sender per address family, which stands for any future bridge. Raises KernelError.
     """
-    with failures.as_kernel_error(_ABOUT), contextlib.closing(netlink.Netlink()) as link:
+    with netlink.connect(_ABOUT) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = interfaces.names()
     senders: list[Sender] = []

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from meshd.core.state.kubeservices import CHAIN, IPVS_DEVICE, TABLE, Forward, Forwarding
 from meshd.errors import KernelError
 from meshd.model import text_ip
-from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall import rawrules, rulewalk
 from meshd.system.kernel.firewall.rawrules import LegacyTable, NftTable, Table
 from meshd.system.kernel.firewall.rulewalk import Ending, Packet
@@ -31,15 +31,14 @@ _EXTERNAL = re.compile(r"KUBE-EXT|external-[A-Z0-9]{8}-")
 
 def forwarding(source: bytes, destination: bytes, protocol: int, port: int) -> Forwarding:
     """Say what this node does with a call. A protocol and port of 0 stand for all. Raises KernelError."""
-    with failures.as_kernel_error(ABOUT):
-        with contextlib.closing(netlink.Netlink()) as link:
-            names = interfaces.names()
-            holders = {names.get(each.ifindex) for each in addresses.read(link) if each.ip == destination}
-        if IPVS_DEVICE in (names.values() if holders and port in NODE_PORTS else holders):
-            raise KernelError(ABOUT, errno=errno.EOPNOTSUPP, words="its ipvs mode is not supported")
-        packet = Packet(source, destination, bool(holders), protocol, port)
-        with contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link:
-            found = _search(link, packet) if port or not holders else []
+    with netlink.connect(ABOUT) as link:
+        names = interfaces.names()
+        holders = {names.get(each.ifindex) for each in addresses.read(link) if each.ip == destination}
+    if IPVS_DEVICE in (names.values() if holders and port in NODE_PORTS else holders):
+        raise KernelError(ABOUT, errno=errno.EOPNOTSUPP, words="its ipvs mode is not supported")
+    packet = Packet(source, destination, bool(holders), protocol, port)
+    with netlink.connect(ABOUT, netlink.NETLINK_NETFILTER) as link:
+        found = _search(link, packet) if port or not holders else []
     return Forwarding(sorted({*_forwards(found)}), bool(holders), _source_for(destination))
 
 

@@ -4,7 +4,6 @@ nftables is read through netlink, because nft's listing lacks the settings of ip
 versions cannot list a locked table. Layouts: linux/netfilter/nf_tables.h, xt_mark.h.
 """
 
-import contextlib
 import errno
 import struct
 from collections.abc import Iterator
@@ -12,7 +11,6 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.host import openings
-from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import extensions, foreign, legacy, nftelements
 from meshd.system.kernel.netlink import frames, netlink
 
@@ -62,10 +60,7 @@ class MarkRule(NamedTuple):
 
 def read() -> list[MarkRule]:
     """Return the uses of the mark in all rules that are not meshd's. Raises KernelError."""
-    with (
-        failures.as_kernel_error("reading other firewalls' rules"),
-        contextlib.closing(netlink.Netlink(netlink.NETLINK_NETFILTER)) as link,
-    ):
+    with netlink.connect("reading other firewalls' rules", netlink.NETLINK_NETFILTER) as link:
         return [*_in_nftables(link), *_in_legacy()]
 
 

@@ -1,13 +1,12 @@
 """Reads the addresses at which clients can reach this host, and finds second uplinks among them."""
 
 import socket
-from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.errors import KernelError
-from meshd.system.kernel import failures, interfaces
+from meshd.system.kernel import interfaces
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rows import addresses, hostroutes
 
@@ -30,7 +29,7 @@ class Uplink(NamedTuple):
 def read() -> list[Uplink]:
     """Return the host's global addresses, except those of loopback and meshd. Raises KernelError."""
     found = []
-    with failures.as_kernel_error("reading the host's uplinks"), closing(netlink.Netlink()) as link:
+    with netlink.connect("reading the host's uplinks") as link:
         devices = interfaces.names()
         usual = {size: _egress_ifindex(link, far) for size, far in _FAR.items()}
         for each in addresses.read(link):

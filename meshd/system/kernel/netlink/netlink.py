@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from meshd import config
 from meshd.errors import KernelError
+from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, mmsg
 
 # The size of a request socket's receive buffer. The default, 208 KiB, would overflow if a whole batch of
@@ -320,6 +321,13 @@ class Netlink:
             self._buffer = bytearray(size * 2)
             return None
         return bytes(memoryview(self._buffer)[:size])
+
+
+@contextmanager
+def connect(what: str, protocol: int = NETLINK_ROUTE) -> Iterator[Netlink]:
+    """Yield a temporary socket. Any OSError in the block is raised as a KernelError about ``what``."""
+    with failures.as_kernel_error(what), closing(Netlink(protocol)) as link:
+        yield link
 
 
 def dump_unless(link: Netlink, message: bytes, absent: Container[int]) -> list[bytes]:
