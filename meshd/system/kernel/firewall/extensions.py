@@ -5,7 +5,6 @@ xt_multiport.h (revision 1), xt_rpfilter.h.
 """
 
 import struct
-from collections.abc import Iterator
 from typing import Any
 
 from meshd.core.plan.host import verdicts
@@ -34,9 +33,13 @@ def resolve(rule: dict[str, Any], expressions: bytes) -> None:
     ``expressions`` is the rule's NFTA_RULE_EXPRESSIONS. meshd's own comments become extensions too, when its
     rules go through iptables-save and iptables-restore.
     """
-    settings = dict(_matches(expressions))
+    settings = {
+        frames.text(data.get(NFTA_MATCH_NAME)): data.get(NFTA_MATCH_INFO, b"")
+        for name, data in map(parse_expression, frames.array(expressions))
+        if name == "match"
+    }
     if "comment" in settings:
-        rule["comment"] = settings["comment"].partition(b"\0")[0].decode(errors="replace")
+        rule["comment"] = frames.text(settings["comment"])
     for index, part in enumerate(rule["expr"]):
         if verdicts.extension(part, "match") == "rpfilter" and settings.get("rpfilter"):
             rule["expr"][index] = _reverse_path(settings["rpfilter"][0]) or part
@@ -73,8 +76,7 @@ def _reverse_path(flags: int) -> verdicts.Part | None:
     return {"match": {"op": "==", "left": lookup, "right": not flags & XT_RPFILTER_INVERT}}
 
 
-def _matches(expressions: bytes) -> Iterator[tuple[str, bytes]]:
-    for expression in map(frames.attributes, frames.array(expressions)):
-        if frames.text(expression.get(NFTA_EXPR_NAME)) == "match":
-            data = frames.within(expression, NFTA_EXPR_DATA)
-            yield frames.text(data.get(NFTA_MATCH_NAME)), data.get(NFTA_MATCH_INFO, b"")
+def parse_expression(packed: bytes) -> tuple[str, dict[int, bytes]]:
+    """Return the name and the attributes of one expression of an nftables rule."""
+    outer = frames.attributes(packed)
+    return frames.text(outer.get(NFTA_EXPR_NAME)), frames.within(outer, NFTA_EXPR_DATA)

@@ -85,10 +85,7 @@ def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
         comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
         if names.is_our_table(table) or openings.COMMENT.search(comments):
             continue
-        parts = [
-            (frames.text(each[extensions.NFTA_EXPR_NAME]), frames.within(each, extensions.NFTA_EXPR_DATA))
-            for each in map(frames.attributes, frames.array(packed))
-        ]
+        parts = [*map(extensions.parse_expression, frames.array(packed))]
         for use in _uses(parts, _Sets(link, family, table)):
             chain, handle = frames.text(rule[NFTA_RULE_CHAIN]), int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
             compared = [_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]

@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from meshd.core.plan import names
-from meshd.system.kernel.firewall import legacy, nftelements
-from meshd.system.kernel.firewall.extensions import NFTA_EXPR_DATA, NFTA_EXPR_NAME
+from meshd.system.kernel.firewall import extensions, legacy, nftelements
 from meshd.system.kernel.firewall.foreign import NFT_MSG_GETRULE, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE
 from meshd.system.kernel.netlink import frames, netlink
 
@@ -167,8 +166,7 @@ def _dump(link: netlink.Netlink, get: int, family: str, body: bytes = b"") -> It
 
 
 def _expression(packed: bytes) -> Expression | Verdict:
-    outer = frames.attributes(packed)
-    name, attrs = frames.text(outer.get(NFTA_EXPR_NAME)), frames.within(outer, NFTA_EXPR_DATA)
+    name, attrs = extensions.parse_expression(packed)
     fields = {key: attrs[at] for at, key in enumerate(FIELDS.get(name, "").split(), 1) if at in attrs}
     if name == "immediate" and isinstance(data := _data(fields["data"]), Verdict):
         return data
