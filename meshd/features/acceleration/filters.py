@@ -9,8 +9,6 @@ port. Layouts: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
 
 import errno
 import socket
-import struct
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshd.core.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE
@@ -23,7 +21,6 @@ NAME = "meshd-acceleration"
 
 TCA_BPF_FD, TCA_BPF_NAME = 6, 7
 
-_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, preference and protocol
 _INGRESS, _EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
 _INFO = ACCELERATION_PREFERENCE << 16 | socket.htons(tc.ETH_P_ALL)
 _OWNS_QDISC = 1 << 16
@@ -76,14 +73,14 @@ def detach(link: Netlink, device: int, cluster: int) -> None:
 
 def detach_all(link: Netlink, cluster: int) -> None:
     """Delete the cluster's filters from all devices, including those that an earlier daemon attached."""
-    for device in [device for device, parent, _ in _qdiscs(link) if parent == tc.TC_H_CLSACT]:
+    for device in [device for device, parent, _ in tc.qdiscs(link) if parent == tc.TC_H_CLSACT]:
         detach(link, device, cluster)
 
 
 def queues(link: Netlink) -> dict[int, set[str]]:
     """Map the ifindex of each device that queues outgoing packets to the kinds of its qdiscs."""
     found: dict[int, set[str]] = {}
-    for device, parent, kind in _qdiscs(link):
+    for device, parent, kind in tc.qdiscs(link):
         if parent != tc.TC_H_CLSACT and kind != "noqueue":
             found.setdefault(device, set()).add(kind)
     return found
@@ -98,14 +95,14 @@ def inspect(link: Netlink, device: int, cluster: int) -> Seen:
 
 
 def _head(device: int, handle: int) -> bytes:
-    return _TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.string(tc.TCA_KIND, "bpf")
+    return tc.TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.string(tc.TCA_KIND, "bpf")
 
 
 def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
     """Return the filters at one hook of a device."""
-    chunks = link.dump(frames.request(tc.RTM_GETTFILTER, frames.DUMP, _TCMSG.pack(0, device, 0, hook, 0)))
+    chunks = link.dump(frames.request(tc.RTM_GETTFILTER, frames.DUMP, tc.TCMSG.pack(0, device, 0, hook, 0)))
     found = []
-    for (_, _, handle, _, info), attributes in frames.parse(chunks, tc.RTM_NEWTFILTER, _TCMSG):
+    for (_, _, handle, _, info), attributes in frames.parse(chunks, tc.RTM_NEWTFILTER, tc.TCMSG):
         is_ours = info == _INFO and frames.text(attributes.get(tc.TCA_KIND)) == "bpf"
         is_ours = is_ours and frames.text(frames.within(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME)) == NAME
         if handle:  # each preference also has a message of its own, without a handle
@@ -113,26 +110,21 @@ def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
     return found
 
 
-def _qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
-    """Yield the device, parent and kind of each qdisc."""
-    chunks = link.dump(frames.request(tc.RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
-    for (_, device, _, parent, _), attributes in frames.parse(chunks, tc.RTM_NEWQDISC, _TCMSG):
-        yield device, parent, frames.text(attributes.get(tc.TCA_KIND))
-
-
 def _kind(link: Netlink, device: int) -> str:
     """Return "clsact" or "ingress" if one device has such a qdisc, without a dump of all devices."""
     echo = 0x8  # NLM_F_ECHO: the kernel sends this answer only to listeners and on request
-    request = frames.request(tc.RTM_GETQDISC, echo, _TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))
+    request = frames.request(tc.RTM_GETQDISC, echo, tc.TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))
     (answer,) = link.get([request])
     if not isinstance(answer, bytes):
         return ""
-    return frames.text(frames.attributes(answer, frames.HEADER_BYTES + _TCMSG.size).get(tc.TCA_KIND))
+    return frames.text(frames.attributes(answer, frames.HEADER_BYTES + tc.TCMSG.size).get(tc.TCA_KIND))
 
 
 def _add_qdisc(link: Netlink, device: int) -> bool:
     """Give a device a ``clsact`` qdisc. Return False if it already has that or an ``ingress`` qdisc."""
-    body = _TCMSG.pack(0, device, tc.CLSACT_HANDLE, tc.TC_H_CLSACT, 0) + frames.string(tc.TCA_KIND, "clsact")
+    body = tc.TCMSG.pack(0, device, tc.CLSACT_HANDLE, tc.TC_H_CLSACT, 0) + frames.string(
+        tc.TCA_KIND, "clsact"
+    )
     answers = link.transact([frames.request(tc.RTM_NEWQDISC, frames.CREATE | frames.EXCL, body)])
     failures.check(
         "the qdisc for acceleration, which needs sch_ingress", answers, (errno.EEXIST, errno.ENODEV)

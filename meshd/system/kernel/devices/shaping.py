@@ -5,13 +5,13 @@ Layout: linux/rtnetlink.h (tcmsg), linux/pkt_sched.h (tc_tbf_qopt, tc_ratespec).
 
 import struct
 
+from meshd.system.kernel.firewall.tcfilters import RTM_NEWQDISC, TCA_KIND, TCA_OPTIONS, TCMSG
 from meshd.system.kernel.netlink import frames
 
 SHAPING_BURST_S = 0.01  # by default, the burst is the amount of data that the rate allows in this time
 SHAPING_LATENCY_S = 0.025  # packets that would queue for longer are dropped
 
-RTM_NEWQDISC, TC_H_ROOT = 36, 0xFFFFFFFF
-TCA_KIND, TCA_OPTIONS = 1, 2
+TC_H_ROOT = 0xFFFFFFFF
 TCA_TBF_PARMS, TCA_TBF_RATE64, TCA_TBF_BURST = 1, 4, 6
 LINKLAYER_ETHERNET = 1
 INDEX_AT = frames.HEADER_BYTES + 4
@@ -20,7 +20,6 @@ INDEX_AT = frames.HEADER_BYTES + 4
 MTU_BYTES = 65535
 U32_MAX = 2**32 - 1
 
-_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _RATE = struct.Struct("=BBHhHI")  # cell log, link layer, overhead, cell align, mpu, bytes/s
 _QOPT = struct.Struct("=12s12sIII")  # rate, peak rate, limit (bytes), buffer, mtu
 
@@ -38,6 +37,6 @@ def limit(bits_per_second: int, burst_bits: int) -> bytes:
     options = frames.attribute(TCA_TBF_PARMS, _QOPT.pack(spec, b"", queue, 0, 0))
     options += frames.u32(TCA_TBF_BURST, burst)
     options += frames.attribute(TCA_TBF_RATE64, struct.pack("=Q", rate))
-    body = _TCMSG.pack(0, 0, 0, TC_H_ROOT, 0)
+    body = TCMSG.pack(0, 0, 0, TC_H_ROOT, 0)
     body += frames.attribute(TCA_KIND, b"tbf\0") + frames.attribute(TCA_OPTIONS, options)
     return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE | frames.REPLACE, body)

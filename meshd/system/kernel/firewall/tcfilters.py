@@ -6,7 +6,7 @@ Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
 import errno
 import socket
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.barrier import INSTRUCTION, PASS, Hook, Slot
 from meshd.core.plan.claims import BARRIER_PREFERENCE
@@ -22,7 +22,7 @@ TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
 ACT_DIRECT, SKIP_HW, ETH_P_ALL = 1, 1, 3
 CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
 
-_TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
+TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
 _GONE = (errno.ENOENT, errno.ENODEV)
 _UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
@@ -33,9 +33,16 @@ def deleted_from(kind: int, message: bytes) -> int:
 
     ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
     """
-    _, index, handle, _, info = _TCMSG.unpack_from(message)
+    _, index, handle, _, info = TCMSG.unpack_from(message)
     ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, BARRIER_PREFERENCE)
     return int(index) if ours else 0
+
+
+def qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
+    """Yield the ifindex, parent and kind of each qdisc. Raises KernelError."""
+    chunks = link.dump(frames.request(RTM_GETQDISC, frames.DUMP, TCMSG.pack(0, 0, 0, 0, 0)))
+    for (_, index, _, parent, _), attributes in frames.parse(chunks, RTM_NEWQDISC, TCMSG):
+        yield index, parent, frames.text(attributes.get(TCA_KIND))
 
 
 def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
@@ -43,18 +50,13 @@ def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
 
     Raises KernelError.
     """
-    qdiscs = link.dump(frames.request(RTM_GETQDISC, frames.DUMP, _TCMSG.pack(0, 0, 0, 0, 0)))
-    with_clsact = {
-        head[1]
-        for head, found in frames.parse(qdiscs, RTM_NEWQDISC, _TCMSG)
-        if frames.text(found.get(TCA_KIND)) == "clsact"
-    }
+    with_clsact = {index for index, _, kind in qdiscs(link) if kind == "clsact"}
     filters = {}
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            which = _TCMSG.pack(0, index, 0, parent, _info(BARRIER_PREFERENCE))
+            which = TCMSG.pack(0, index, 0, parent, _info(BARRIER_PREFERENCE))
             asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
-            for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, _TCMSG):
+            for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
                 program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
                 if program and frames.text(found.get(TCA_KIND)) == "bpf":
                     filters[Slot(name, hook, head[2])] = program
@@ -101,7 +103,7 @@ def clsact(index: int) -> bytes:
 
 
 def _qdisc(index: int) -> bytes:
-    return _TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
+    return TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
 
 
 def _info(preference: int) -> int:
@@ -109,7 +111,7 @@ def _info(preference: int) -> int:
 
 
 def _head(slot: Slot, index: int, preference: int) -> bytes:
-    head = _TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _info(preference))
+    head = TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _info(preference))
     return head + frames.string(TCA_KIND, "bpf")
 
 
