@@ -71,7 +71,7 @@ class Accelerator:
         self._session = None
 
     async def _until(self, *, enabled: bool) -> None:
-        while self._cluster.settings.acceleration.enabled != enabled:
+        while self.enabled != enabled:
             self._reloaded = trio.Event()
             await self._reloaded.wait()
 
@@ -116,8 +116,7 @@ class Accelerator:
         """Describe the state of acceleration."""
         if self._session is not None:
             return self._session.status()
-        enabled = self._cluster.settings.acceleration.enabled
-        return AccelerationShape(enabled, problem="starting" if enabled else "")
+        return AccelerationShape(self.enabled, problem="starting" if self.enabled else "")
 
     def counters(self) -> dict[str, int]:
         """Return how many packets have taken each path."""

@@ -161,12 +161,7 @@ class RulesetTables:
     def _converge(self) -> list[Named]:
         """Bring the nftables tables to the desired state in one transaction, and return what had differed."""
         if self._inherited is None:
-            held = self._firewall.read_elements()
-            self._inherited = {
-                element: data
-                for element, data in held.items()
-                if element not in self._wanted and elements.fits(self._sets[element.set], element.key, data)
-            }
+            self._inherited = {each: data for each, data in self.held().items() if each not in self._wanted}
             self._choose_form()
         wanted, self._must_compare = self._inherited | self._wanted, False
         text, have = self._firewall.current(self._text)

@@ -84,12 +84,11 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     ip = ownaddress.choose(wanted, [each for each in told if each.ip not in moving], source)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
-    loopback = {index for index, seen in devices.items() if seen.name == "lo"}
     prefixes = _prefixes(_host_routes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], devices, mark))
     mtu, leave_by = holder.mtu, [holder.ifindex]
     # If the host's address is on lo, assume that a routing daemon announces the address. Packets then leave
     # through the devices of the default routes.
-    if holder.ifindex in loopback:
+    if holder.name == "lo":
         out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)

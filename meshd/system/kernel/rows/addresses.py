@@ -109,8 +109,7 @@ def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, i
     found = []
     for addr in addrs:
         if len(addr.ip) == 4:
-            on_device = IFADDRMSG.pack(socket.AF_INET, 0, 0, 0, index[addr.dev])
-            there = parse(link.dump(frames.request(RTM_GETADDR, 0, on_device), settled=False))
+            there = parse(link.dump(dump_request(socket.AF_INET, ifindex=index[addr.dev]), settled=False))
             wanted = (index[addr.dev], addr.ip, addr.prefix)
             if any(seen[:3] == wanted and seen.protocol != ROUTE_PROTOCOL for seen in there):
                 found.append(addr)
