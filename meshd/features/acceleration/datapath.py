@@ -5,7 +5,6 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from meshd.core.plan.rulesets import Changes, Ruleset
@@ -16,10 +15,9 @@ from meshd.features.acceleration.plan import Entry, Handle, Plan
 from meshd.model import EndpointId, HostFacts, NetworkId
 from meshd.system.agent.reconcile.bypass import Written
 from meshd.system.kernel import failures
-from meshd.system.kernel.host import brnetfilter
+from meshd.system.kernel.host import brnetfilter, sysctls
 from meshd.system.kernel.netlink.netlink import Netlink
 
-TCP_LOOSE = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_loose")
 STRICT_CONNTRACK = "net.netfilter.nf_conntrack_tcp_loose is 0, so connections could not return to the bridge"
 IPSEC = "the host has an IPsec policy"
 
@@ -242,6 +240,4 @@ def _location(entry: Entry, index: int) -> Location:
 
 def _conntrack_is_strict() -> bool:
     """Return whether conntrack refuses to pick up a TCP connection whose handshake it has not seen."""
-    with suppress(OSError):
-        return TCP_LOOSE.read_text().strip() == "0"
-    return False
+    return sysctls.read(f"{sysctls.CONNTRACK}tcp_loose") == 0
