@@ -8,11 +8,9 @@ Awaiting trio's ``recvfrom`` for each datagram would cost three times as much CP
 """
 
 import contextlib
-import ctypes
 import errno
 import math
 import socket
-import struct
 from collections.abc import Callable
 
 import structlog
@@ -26,6 +24,7 @@ from meshd.errors import ConfigError
 from meshd.model import Address, HostId
 from meshd.system.agent import sockets, wakeups
 from meshd.system.agent.watchdog import Heartbeat
+from meshd.system.kernel.netlink import eventfilter
 from meshd.system.kernel.netlink.netlink import enlarge_receive_buffer
 
 log = structlog.get_logger()
@@ -36,8 +35,6 @@ SEND_ERROR_TOLD_S = 60.0  # how long `status` shows a send error
 
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # linux/in.h, in6.h; not in Python's socket module
 _PMTUDISC_PROBE = 3  # set DF and ignore the kernel's own path MTU
-_SO_ATTACH_FILTER = 26  # asm-generic/socket.h
-_INSTRUCTION_BYTES = 8  # struct sock_filter
 
 
 def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
@@ -65,11 +62,7 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
 
 def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
     """Attach a socket filter that drops datagrams not meant for this session (wire/filter.py)."""
-    packed = packet_filter.pack(packet_filter.program(tag))
-    buffer = ctypes.create_string_buffer(packed, len(packed))
-    # struct sock_fprog {unsigned short len; struct sock_filter *filter}
-    head = struct.pack("@HP", len(packed) // _INSTRUCTION_BYTES, ctypes.addressof(buffer))
-    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)
+    eventfilter.attach_program(sock, packet_filter.program(tag))
 
 
 def _realm(address: Address) -> bytes:

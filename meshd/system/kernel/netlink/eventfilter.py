@@ -71,7 +71,12 @@ def _as_bpf_loads(layout: str, value: int) -> int:
 
 def attach(sock: socket.socket, port_id: int, filled: int = 0) -> None:
     """Attach the filter to ``sock``, replacing any previous one. Raises OSError."""
-    instructions = program(port_id, filled)
+    attach_program(sock, program(port_id, filled))
+
+
+def attach_program(sock: socket.socket, instructions: list[Instruction]) -> None:
+    """Make a classic BPF program the filter of any socket. Raises OSError."""
     buffer = ctypes.create_string_buffer(pack(instructions))
+    # struct sock_fprog {unsigned short len; struct sock_filter *filter}
     head = struct.pack("@HP", len(instructions), ctypes.addressof(buffer))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, head)
