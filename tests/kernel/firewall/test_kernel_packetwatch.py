@@ -242,3 +242,14 @@ def test_a_socket_that_keeps_failing_ends_the_trace_with_an_error_and_leaves_no_
         with pytest.raises(KernelError, match="reading the packet trace"):
             netns.call(kernel.packets.end, "a")
     assert netns.run("nft", "list", "tables").stdout == ""
+
+
+def test_the_name_of_a_deleted_chain_is_not_taken_for_a_statement(host):
+    netns, kernel = host
+    netns.run("nft", "-f", "-", input=DROP.replace("chain input", "chain no-dnat").replace("drop", "accept"))
+    netns.call(kernel.packets.begin, "a", {"out": [f"udp dport {PORT}"]})
+    send(netns, b"")
+    netns.run("nft", "delete table inet other")
+    seen = netns.call(kernel.packets.end, "a")["out"]
+    assert "taken" in seen.stages
+    assert (seen.changed, seen.change) == ("", "")
