@@ -14,6 +14,7 @@ import msgspec
 
 from meshd.config import ARRAY_MAX, PUBLISHED_PORTS_MAX
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS
+from meshd.core.state.indexed import pop_nested
 from meshd.errors import BadRequest
 from meshd.model import EndpointId
 
@@ -125,9 +126,7 @@ class PortIndex(Generic[Owner]):
     def remove(self, owner: Owner, one: Publication) -> None:
         """Remove a published port or port range that was added earlier."""
         for key in _index_buckets(one):
-            del self._buckets[key][owner, one]
-            if not self._buckets[key]:
-                del self._buckets[key]
+            pop_nested(self._buckets, key, (owner, one))
 
     def clashing(self, wanted: Publication) -> Iterator[tuple[Owner, Publication]]:
         """Yield the published port ranges that conflict with ``wanted``, each with its owner."""

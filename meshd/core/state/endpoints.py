@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Set
 
-from meshd.core.state.indexed import IndexedDict
+from meshd.core.state.indexed import IndexedDict, pop_nested
 from meshd.model import Endpoint, EndpointId, HostId, NetworkId
 
 
@@ -56,9 +56,5 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
     def _remove_from_index(self, key: EndpointId, value: Endpoint) -> None:
         super()._remove_from_index(key, value)
         if not self.at(value.network, value.host):
-            for index, one, other in (
-                (self._hosts, value.network, value.host), (self._networks, value.host, value.network),
-            ):  # fmt: skip
-                del index[one][other]
-                if not index[one]:
-                    del index[one]
+            pop_nested(self._hosts, value.network, value.host)
+            pop_nested(self._networks, value.host, value.network)

@@ -1,4 +1,4 @@
-"""A dict with a secondary index, for finding values by other attributes without a scan."""
+"""A dict with a secondary index, for finding values without a scan, and helpers that prune other indexes."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Set
@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 K = TypeVar("K")
 V = TypeVar("V")
+T = TypeVar("T")
 
 
 class IndexedDict(dict[K, V], ABC):
@@ -53,3 +54,19 @@ class IndexedDict(dict[K, V], ABC):
         if key in self:
             self._remove_from_index(key, self[key])
         return super().pop(key, *default)
+
+
+def discard_nested(index: dict[K, set[V]], key: K, value: V) -> None:
+    """Remove a value from the set ``index[key]``, and delete that set if it becomes empty."""
+    index[key].discard(value)
+    if not index[key]:
+        del index[key]
+
+
+def pop_nested(index: dict[K, dict[T, V]], key: K, inner_key: T) -> V:
+    """Remove and return ``index[key][inner_key]``, and delete the inner dict if it becomes empty."""
+    inner = index[key]
+    value = inner.pop(inner_key)
+    if not inner:
+        del index[key]
+    return value

@@ -2,13 +2,12 @@
 
 import sys
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeVar, cast, get_args
+from typing import NamedTuple, cast, get_args
 
+from meshd.core.state.indexed import discard_nested
 from meshd.runtimes.kubernetes.protocol import NamedPort, Protocol
 from meshd.runtimes.kubewatch import objects
 from meshd.runtimes.kubewatch.selectors import NAMESPACE_NAME, Labels, Selector, Term, all_hold, anchors
-
-K = TypeVar("K")
 
 PROTOCOLS = get_args(Protocol)
 
@@ -65,9 +64,9 @@ class Inventory:
             return False
         if old is not None:
             del self.pods[key]
-            _discard(self._in_namespace, old.namespace, key)
+            discard_nested(self._in_namespace, old.namespace, key)
             for term in old.labels.items():
-                _discard(self._with_label, term, key)
+                discard_nested(self._with_label, term, key)
         if pod is not None:
             self.pods[key] = pod
             self._in_namespace.setdefault(pod.namespace, set()).add(key)
@@ -97,9 +96,3 @@ class Inventory:
                 pod = self.pods[key]
                 if pod.namespace in namespaces and all_hold(selector.pod, pod.labels):
                     yield key
-
-
-def _discard(index: dict[K, set[str]], entry: K, key: str) -> None:
-    index[entry].discard(key)
-    if not index[entry]:
-        del index[entry]

@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
+from meshd.core.state.indexed import pop_nested
 from meshd.runtimes.kubewatch.objects import LabelSelector, Operator
 
 Labels = Mapping[str, str]
@@ -100,9 +101,7 @@ class SelectorIndex(Generic[T]):
     def remove(self, value: T, selector: Selector) -> None:
         """Remove a value that was added with this selector."""
         for bucket in _buckets_of(selector):
-            del self._buckets[bucket][value]
-            if not self._buckets[bucket]:
-                del self._buckets[bucket]
+            pop_nested(self._buckets, bucket, value)
 
     def matching(self, namespace: Labels, pod: Labels) -> set[T]:
         """Return the values whose selector matches a pod with these labels."""

@@ -9,6 +9,8 @@ import math
 from collections.abc import Iterable, Iterator, Set
 from typing import NamedTuple
 
+from meshd.core.state.indexed import discard_nested
+
 ANSWERS_MAX = 2048  # limit on the (address, name) pairs of one endpoint
 ALIASES_MAX = 256  # limit on the CNAME targets that are remembered for one endpoint
 NAMES_PER_ALIAS_MAX = 4
@@ -79,9 +81,7 @@ class Lookups:
         changed = set()
         for ip, name in answers:
             del self.expiry[ip, name]
-            self._names[ip].remove(name)
-            if not self._names[ip]:
-                del self._names[ip]
+            discard_nested(self._names, ip, name)
             changed.add(ip)
         return changed
 

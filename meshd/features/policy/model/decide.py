@@ -7,6 +7,7 @@ import enum
 from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
+from meshd.core.state.indexed import discard_nested
 from meshd.errors import BadRequest
 from meshd.features.policy.model.peers import Peer, Role
 from meshd.features.policy.model.rules import Permit, Served, expand
@@ -88,7 +89,7 @@ class Policy:
         """Add or replace a rule, or remove it if ``rule`` is None."""
         if (before := self.rules.pop(id_, None)) is not None:
             for text in {before.source, before.destination}:
-                _discard(self._mentions, text, id_)
+                discard_nested(self._mentions, text, id_)
         if rule is not None:
             self.rules[id_] = rule
             for text in (rule.source, rule.destination):
@@ -114,7 +115,7 @@ class Policy:
                 if permit in after:
                     self.permits.setdefault(permit, set()).add(id_)
                 else:
-                    _discard(self.permits, permit, id_)
+                    discard_nested(self.permits, permit, id_)
         added = tuple(sorted(p for p, was in existed.items() if not was and p in self.permits))
         removed = tuple(sorted(p for p, was in existed.items() if was and p not in self.permits))
         for permit in added:
@@ -124,9 +125,9 @@ class Policy:
             self.selectors.count(permit.source, 1)
             self.selectors.count(permit.destination, 1)
         for permit in removed:
-            _discard(self._from, permit.source, permit)
-            _discard(self._to, permit.destination, permit)
-            _discard(self._between, permit[:2], permit.ports)
+            discard_nested(self._from, permit.source, permit)
+            discard_nested(self._to, permit.destination, permit)
+            discard_nested(self._between, permit[:2], permit.ports)
             self.selectors.count(permit.source, -1)
             self.selectors.count(permit.destination, -1)
         return Delta(added, removed)
@@ -177,12 +178,6 @@ def _isolated(isolation: Isolation) -> Selector:
     except BadRequest:
         return ANY
     return selector if selector.form in ISOLATABLE else ANY
-
-
-def _discard(index: dict, key: object, value: object) -> None:  # type: ignore[type-arg]
-    index[key].discard(value)
-    if not index[key]:
-        del index[key]
 
 
 class Verdict(NamedTuple):

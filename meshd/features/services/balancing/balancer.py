@@ -11,6 +11,7 @@ from meshd.core.plan.elements import Elements
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.served import Claim, Served
 from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.indexed import discard_nested, pop_nested
 from meshd.core.state.readiness import Flows
 from meshd.features.services.balancing import elements, flows, internalroutes, pools, resets, rules
 from meshd.features.services.balancing.publishing import Publishing
@@ -177,13 +178,9 @@ class Balancer:
         self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=bool(hops))
 
     def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
-        endpoint = self._routed[id_].pop(endpoint_id)
+        endpoint = pop_nested(self._routed, id_, endpoint_id)
         self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=False)
-        if not self._routed[id_]:
-            del self._routed[id_]
-        self._routed_for[endpoint_id].discard(id_)
-        if not self._routed_for[endpoint_id]:
-            del self._routed_for[endpoint_id]
+        discard_nested(self._routed_for, endpoint_id, id_)
         self.rules.put((id_, endpoint_id), {})
         self._put_next_hops((id_, endpoint_id), {})
 
