@@ -55,9 +55,6 @@ class Balancer:
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[tuple[ServiceId, bool], flows.Targets] = {}  # the flag is true for published ports
-        # The local backends of services that have a published port. Their replies must return through the
-        # host that the client connected to.
-        self._returning: set[tuple[ServiceId, EndpointId]] = set()
         self._hosts: Collection[HostId] = ()
         self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
 
@@ -129,7 +126,7 @@ class Balancer:
     def set_hosts(self, hosts: Collection[HostId]) -> None:
         """Set the cluster's hosts, any of which may forward a client to a published service."""
         self._hosts = hosts
-        others = {*hosts} - {self._me} if self._returning else frozenset()
+        others = {*hosts} - {self._me} if self.return_paths.backends else frozenset()
         if others != self._entry_hosts:
             self._entry_hosts = others
             in_rules, in_published = elements.of_entry_hosts(self.rules, self.published, others)
@@ -174,24 +171,20 @@ class Balancer:
         self.rules.put((id_, endpoint_id), elements.of_backend(self.rules, service, endpoint, self._me))
         returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
         hops = elements.next_hops(self.published, service, endpoint) if returns else {}
-        self._put_next_hops((id_, endpoint_id), hops)
-        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=bool(hops))
+        self._put_next_hops(endpoint.network, (id_, endpoint_id), hops)
 
     def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
         endpoint = pop_nested(self._routed, id_, endpoint_id)
-        self.return_paths.put(endpoint.network, (id_, endpoint_id), needed=False)
         discard_nested(self._routed_for, endpoint_id, id_)
         self.rules.put((id_, endpoint_id), {})
-        self._put_next_hops((id_, endpoint_id), {})
+        self._put_next_hops(endpoint.network, (id_, endpoint_id), {})
 
-    def _put_next_hops(self, owner: tuple[ServiceId, EndpointId], hops: Elements) -> None:
+    def _put_next_hops(self, network: NetworkId, owner: tuple[ServiceId, EndpointId], hops: Elements) -> None:
+        """Return a local backend's replies through the host that the client called, if it has ``hops``."""
         self.published.put(owner, hops)
-        before = bool(self._returning)
-        if hops:
-            self._returning.add(owner)
-        else:
-            self._returning.discard(owner)
-        if before != bool(self._returning):
+        before = bool(self.return_paths.backends)
+        self.return_paths.put(network, owner, needed=bool(hops))
+        if before != bool(self.return_paths.backends):
             self.set_hosts(self._hosts)
 
     def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:

@@ -27,7 +27,7 @@ class ReturnPaths:
 
     def __init__(self, published: Ruleset, networks: Mapping[NetworkId, Network]) -> None:
         self._networks = networks
-        self._backends: dict[NetworkId, set[Hashable]] = {}
+        self.backends: dict[NetworkId, set[Hashable]] = {}
         self._subnets: dict[NetworkId, list[Prefix]] = {}
         self.routes = RouteSet(_owns, needed_by=[published])
 
@@ -35,12 +35,12 @@ class ReturnPaths:
         """Record whether other hosts may forward clients to a backend."""
         before = self._subnets.get(network)
         if needed:
-            self._backends.setdefault(network, set()).add(backend)
+            self.backends.setdefault(network, set()).add(backend)
             self._subnets[network] = subnets(self._networks[network])
-        elif network in self._backends:
-            self._backends[network].discard(backend)
-            if not self._backends[network]:
-                del self._backends[network], self._subnets[network]
+        elif network in self.backends:
+            self.backends[network].discard(backend)
+            if not self.backends[network]:
+                del self.backends[network], self._subnets[network]
         if before != self._subnets.get(network):
             self.routes.put("networks", self._entries())
 
