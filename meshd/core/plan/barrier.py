@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from meshd.core.plan.elements import Element, SetSpec, key_fields
+from meshd.core.plan.elements import Element, SetSpec, device_name, key_fields
 from meshd.core.plan.marks import JUDGED_IN, JUDGED_OUT, POD_IN, POD_OUT
 from meshd.core.plan.objects import Link
 
@@ -56,8 +56,8 @@ class GuardedDirection(NamedTuple):
 def guarded_by_element(element: Element) -> GuardedDirection:
     """Decode an element of one of ALL_SETS."""
     port, *rest = key_fields(element, ALL_SETS)
-    bridge, mac = (_name(rest[0]), rest[1]) if rest else ("", b"")
-    return GuardedDirection(_name(port), bridge, mac, element.set in POD_SETS)
+    bridge, mac = (device_name(rest[0]), rest[1]) if rest else ("", b"")
+    return GuardedDirection(device_name(port), bridge, mac, element.set in POD_SETS)
 
 
 def guarded_in_filters(filters: Mapping[Slot, bytes], links: Mapping[str, Link]) -> set[GuardedDirection]:
@@ -95,10 +95,6 @@ def wanted(barred: Iterable[GuardedDirection], links: Mapping[str, Link]) -> dic
             elif link.master and (program := programs.get((link.master, pod))):
                 filters[Slot(name, "egress", SENDERS + pod * _FOR_PODS)] = program
     return {slot: program for slot, program in filters.items() if slot.device in links}
-
-
-def _name(field: bytes) -> str:
-    return field.rstrip(b"\0").decode(errors="replace")
 
 
 INSTRUCTION = struct.Struct("=HBBI")  # opcode, instructions to skip if true, and if false, operand

@@ -62,7 +62,8 @@ class Field(NamedTuple):
     text: Callable[[bytes], str]  # formats a value as nft does
 
 
-def _device(value: bytes) -> str:
+def device_name(value: bytes) -> str:
+    """Decode a field that holds a padded device name."""
     return value.rstrip(b"\0").decode(errors="replace")
 
 
@@ -72,8 +73,8 @@ def _classid(value: bytes) -> str:
 
 
 FIELDS: dict[str, Field] = {
-    "ifname": Field(IFNAME_BYTES, lambda value: f'"{_device(value)}"'),
-    "fib saddr oifname": Field(IFNAME_BYTES, lambda value: f'"{_device(value)}"'),
+    "ifname": Field(IFNAME_BYTES, lambda value: f'"{device_name(value)}"'),
+    "fib saddr oifname": Field(IFNAME_BYTES, lambda value: f'"{device_name(value)}"'),
     "ether_addr": Field(6, text_mac),
     "ipv4_addr": Field(4, text_ip),
     "ipv6_addr": Field(16, text_ip),
@@ -245,7 +246,7 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
 
 def device(of: Element) -> str:
     """Return the device name at the start of an nftables set element's key, or "" if there is none."""
-    return _device(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
+    return device_name(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
 
 
 def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:

@@ -119,6 +119,7 @@ from meshd.core.plan.elements import (
 from meshd.core.plan.objects import Link
 from meshd.core.plan.publish import Publication, parse_known
 from meshd.core.plan.tunnel import SITE
+from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, Network, text_ip
@@ -514,7 +515,7 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
     if network.driver == "overlay":
         vni = network.vni.to_bytes(VNI_BYTES, "big")
         found[element("vnis", vni)] = b""
-        if any(":" in subnet.cidr for subnet in network.subnets):
+        if has_ipv6(network):
             found |= linklocal.scope_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
         if is_encrypted(network):
             found[element("encrypted", vni)] = b""

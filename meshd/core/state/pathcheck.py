@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.config import MTU_DEFAULT, MTU_HOSTS_NAMED, MTU_MIN_V6
+from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead, tunnel_room
 from meshd.model import HostFacts, HostId, Network, NetworkId
 
@@ -105,7 +106,7 @@ def mismatches(
         limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
         needed, takers = needs(worst), "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
         room = limit_of(worst, mine.vtep, least).room
-        fitting = f"--mtu {room}" + (" and without IPv6" if _has_ipv6(worst) and room < MTU_MIN_V6 else "")
+        fitting = f"--mtu {room}" + (" and without IPv6" if has_ipv6(worst) and room < MTU_MIN_V6 else "")
         effect = "a large UDP datagram may be lost until its sender has adapted"
         if _loses_ipv6(limit, worst):
             effect = f"other IPv6 packets of more than {limit.room} bytes are lost"
@@ -118,13 +119,9 @@ def mismatches(
     return found
 
 
-def _has_ipv6(network: Network) -> bool:
-    return any(":" in subnet.cidr for subnet in network.subnets)
-
-
 def _loses_ipv6(limit: Limit, network: Network) -> bool:
     """Return whether IPv6 packets can neither shrink enough nor cross the path in fragments."""
-    return _has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
+    return has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
 
 
 def _underlay_mismatch(

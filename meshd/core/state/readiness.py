@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from meshd.core.state import checkresults
 from meshd.core.state.checkresults import Result
+from meshd.core.state.families import version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, Service
 
@@ -89,7 +90,7 @@ class Backend(NamedTuple):
     def address(self, version: int) -> bytes | None:
         """Return the address of one IP version, or None if the backend gets no new connections there."""
         for ip in self.endpoint.ips if self.active else ():
-            if _version(ip) == version and ip not in self.unused:
+            if version_of(ip) == version and ip not in self.unused:
                 return ip
         return None
 
@@ -196,7 +197,7 @@ def _evaluate_backend(
     at = dict.fromkeys(endpoint.ips, own)
     if own is READY and service.check:
         checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
-        at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, _version(ip))] for ip in checked}
+        at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, version_of(ip))] for ip in checked}
         own = _combine_results(at)
     shown, doubt, silence = own, 0, reach.silent.get(id_)
     if endpoint.host in reach.failed:
@@ -237,9 +238,5 @@ def _combine_results(at: Mapping[bytes, Readiness]) -> Readiness:
     best = min(at.values(), key=lambda each: _USABLE.get(each, len(_USABLE)), default=_UNCHECKED)
     for ip, each in at.items():
         if best is READY and each is not READY:
-            return Readiness("ready", f"over IPv{_version(ip)}, {each.reason}")
+            return Readiness("ready", f"over IPv{version_of(ip)}, {each.reason}")
     return best
-
-
-def _version(ip: bytes) -> int:
-    return 4 if len(ip) == 4 else 6

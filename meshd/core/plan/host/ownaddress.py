@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshd.core.state.families import version_of
 from meshd.errors import ConfigError
 
 ELSEWHERE = (ipaddress.ip_address("192.0.0.8").packed, ipaddress.ip_address("100::1").packed)
@@ -77,8 +78,8 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
                 f"{SEE}; assign that address to an interface, or {REBIND}",
             )
         return wanted.address
-    family = wanted.family or (_family(wanted.before) if wanted.before else 0)
-    held = [each for each in held if family in (0, _family(each.ip)) and not each.loopback]
+    family = wanted.family or (version_of(wanted.before) if wanted.before else 0)
+    held = [each for each in held if family in (0, version_of(each.ip)) and not each.loopback]
     if any(each.ip == wanted.before and (each.here or not wanted.bind) for each in held):
         return _by_default_route(wanted, held) or wanted.before
     others = (*wanted.seeds, *wanted.peers)
@@ -179,7 +180,3 @@ def _routed_sources(
             continue
         beside = [each for each in held if (each.nic, each.network) == (found.nic, found.network)]
         yield destination, next((each for each in (found, *beside) if each.lasting), found)
-
-
-def _family(ip: bytes) -> int:
-    return 4 if len(ip) == 4 else 6

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from meshd import shell
 from meshd.core.plan.host.bridges import Nic
 from meshd.core.plan.kerneloptions import OPTIONS
+from meshd.core.state.families import has_ipv6 as has_ipv6
 from meshd.core.state.networks.lan import is_routed, mode_of
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
@@ -126,11 +127,6 @@ def mode_conflict(parent: str, mode: str, found: Upper | None) -> tuple[str, str
         return what, "make that namespace visible with `ip netns attach NAME PID`, or use another --parent"
     what = f"parent {parent} carries {found} in mode {found.mode}, which a new ipvlan would switch to {mode}"
     return what, f"all ipvlans of a parent share one mode: use --mode {found.mode}, or another --parent"
-
-
-def has_ipv6(network: Network) -> bool:
-    """Return whether a network has an IPv6 subnet."""
-    return any(":" in subnet.cidr for subnet in network.subnets)
 
 
 def warnings(parent: Parent, network: Network) -> list[str]:

@@ -15,6 +15,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from meshd.core.plan.elements import Element, Elements
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.families import version_of
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.features.policy.domains.lookups import Resolved
 from meshd.features.policy.model.decide import Policy
@@ -398,11 +399,6 @@ class NetworkElements:
             for name, first in port_keys(ports, peers.targets if way == OUT else None):
                 found.append(Element(f"{name}_{way}", start + _NUMBER.pack(first)))
         return dict.fromkeys(found, b"")
-
-
-def version_of(ip: bytes) -> int:
-    """Return the IP version of a packed address."""
-    return 4 if len(ip) == 4 else 6
 
 
 def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:

@@ -11,11 +11,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from meshd.core.plan import names
 from meshd.core.plan.elements import Element
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.families import version_of
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.model.peers import BROADCAST, Peer, Role, endpoint_peer
 from meshd.features.policy.model.rules import Permit
 from meshd.features.policy.model.selectors import Form, Selector, matches, prefix_of
-from meshd.features.policy.nftables.classes import port_keys, version_of
+from meshd.features.policy.nftables.classes import port_keys
 from meshd.model import Endpoint, Network, NetworkId
 
 

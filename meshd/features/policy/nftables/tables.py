@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, Elements, key_fields
+from meshd.core.plan.elements import Element, Elements, device_name, key_fields
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.endpoints import EndpointIndex
+from meshd.core.state.families import version_of
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.policy.domains.lookups import Lookups, Resolved
 from meshd.features.policy.model.decide import EGRESS, INGRESS, Mode
@@ -17,7 +18,7 @@ from meshd.features.policy.model.records import Policies, Update
 from meshd.features.policy.model.requests import check_attach
 from meshd.features.policy.nftables import groups, hostreplies, masqueraded, reusedports
 from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
-from meshd.features.policy.nftables.classes import ClassNumbers, Index, NetworkElements, Side, version_of
+from meshd.features.policy.nftables.classes import ClassNumbers, Index, NetworkElements, Side
 from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, reduced_forms
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
 
@@ -397,4 +398,4 @@ def port_of(element: Element) -> str:
     """Return the bridge port's name in the key of an nftables set element, or "" if the key has none."""
     if SETS[element.set].key[0] != "ifname":
         return ""
-    return key_fields(element, SETS)[0].rstrip(b"\0").decode(errors="replace")
+    return device_name(key_fields(element, SETS)[0])
