@@ -117,9 +117,10 @@ def is_forwarded(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEnt
 def _published(elements: Mapping[Element, bytes]) -> Iterator[Published]:
     for of, value in elements.items():
         if of.set in EVERYWHERE or of.set in NAMED:
-            yield Published(
-                None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_dnat_target(of, value)
-            )
+            *named, protocol, dport = key_fields(of)
+            ip, port = value_fields(of, value)
+            address = named[0] if named else None
+            yield Published(address, protocol[0], int.from_bytes(dport), ip, int.from_bytes(port))
 
 
 def bridges(whole: Iterable[Element]) -> list[str]:
@@ -139,16 +140,6 @@ def after_table_recreation(whole: Mapping[Element, bytes], subnets: Iterable[Sub
 
 def _addresses(elements: Iterable[Element]) -> set[bytes]:
     return {key_fields(of)[-1] for of in elements if of.set in PORT_ADDRESSES}
-
-
-def _ports(of: Element) -> tuple[int, int]:
-    protocol, port = key_fields(of)[-2:]
-    return protocol[0], int.from_bytes(port, "big")
-
-
-def _dnat_target(of: Element, value: bytes) -> tuple[bytes, int]:
-    ip, port = value_fields(of, value)
-    return ip, int.from_bytes(port, "big")
 
 
 def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:

@@ -46,20 +46,18 @@ class Rollout:
         """Write records, and wait until all hosts enforce them. Raises Unavailable on a disk error."""
         for start in range(0, len(items), RECORDS_AT_ONCE):
             await self._cluster.writer.commit(items[start : start + RECORDS_AT_ONCE])
-            await self._confirm(items[start : start + RECORDS_AT_ONCE])
+            await self.confirm(items[start : start + RECORDS_AT_ONCE])
 
     async def confirm(self, items: Sequence[Item]) -> None:
         """Wait until all hosts enforce records that have been written."""
-        for start in range(0, len(items), RECORDS_AT_ONCE):
-            await self._confirm(items[start : start + RECORDS_AT_ONCE])
-
-    async def _confirm(self, items: Sequence[Item]) -> None:
         cluster = self._cluster
-        stamps = [(item.kind, item.id, *item.version[:2]) for item in items if item.kind < FIRST_LOCAL_KIND]
-        hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
-        answers, errors = await queries.ask_live(cluster, hosts, QUERY, stamps)
-        self._silent |= errors.keys()
-        self._errors |= answers
+        for start in range(0, len(items), RECORDS_AT_ONCE):
+            some = items[start : start + RECORDS_AT_ONCE]
+            stamps = [(one.kind, one.id, *one.version[:2]) for one in some if one.kind < FIRST_LOCAL_KIND]
+            hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
+            answers, errors = await queries.ask_live(cluster, hosts, QUERY, stamps)
+            self._silent |= errors.keys()
+            self._errors |= answers
 
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""

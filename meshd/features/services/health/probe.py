@@ -7,6 +7,7 @@ import re
 import socket
 import ssl
 import struct
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -96,8 +97,9 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
                 reason = (cause.reason or "connection closed").lower().replace("_", " ")
                 return f"port {check.port}: TLS failed ({reason})"
             return f"port {check.port}: the connection was reset"
-        with trio.move_on_after(BODY_MAX_S):
-            await _discard_rest(stream)
+        # A reset is harmless now: the check needs only the HTTP status, which has been read.
+        with trio.move_on_after(BODY_MAX_S), suppress(trio.BrokenResourceError):
+            await _discard_rest(stream.receive_some)
     return failure
 
 
@@ -118,9 +120,7 @@ async def _finish(sock: trio.socket.SocketType, wait_s: float) -> None:
     with suppress(OSError), trio.move_on_after(wait_s):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         sock.shutdown(socket.SHUT_WR)
-        left = BODY_MAX_BYTES
-        while left > 0 and (some := await sock.recv(left)):
-            left -= len(some)
+        await _discard_rest(sock.recv)
 
 
 async def _socket(route: Route) -> trio.socket.SocketType:
@@ -155,10 +155,7 @@ async def _get(stream: trio.abc.Stream, server: Address, check: Check) -> str:
     return "" if int(status[1]) < 400 else f"GET {path} returns status {int(status[1])}"
 
 
-async def _discard_rest(stream: trio.abc.Stream) -> None:
+async def _discard_rest(receive: Callable[[int], Awaitable[bytes | bytearray]]) -> None:
     left = BODY_MAX_BYTES
-    try:
-        while left > 0 and (some := await stream.receive_some(left)):
-            left -= len(some)
-    except trio.BrokenResourceError:
-        pass  # harmless: the check needs only the HTTP status, which has been read
+    while left > 0 and (some := await receive(left)):
+        left -= len(some)
