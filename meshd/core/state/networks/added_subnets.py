@@ -128,4 +128,4 @@ def why_invalid(grant: Grant, parent: Grant, *, of_root: bool) -> str:
 def overlap(one: Grant, other: Grant) -> bool:
     """Return whether two grants add subnets that overlap."""
     mine, theirs = ([ipaddress.ip_network(subnet.cidr) for subnet in grant.opens] for grant in (one, other))
-    return any(a.version == b.version and a.overlaps(b) for a in mine for b in theirs)
+    return any(a.overlaps(b) for a in mine for b in theirs)

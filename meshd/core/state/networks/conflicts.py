@@ -70,7 +70,7 @@ def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[Netwo
     told: set[tuple[NetworkId, NetworkId]] = set()
     around = None
     for id_, prefix in found:
-        if around is None or prefix.version != around[1].version or not prefix.overlaps(around[1]):
+        if around is None or not prefix.overlaps(around[1]):
             around = id_, prefix
         elif around[0] != id_ and (around[0], id_) not in told:
             told.add((around[0], id_))

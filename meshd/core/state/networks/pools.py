@@ -51,9 +51,7 @@ def summarise_routes(routes: Sequence[str], pools: Sequence[Prefix], most: int) 
     if len(routes) <= most:
         return tuple(routes)
     known = [ipaddress.ip_network(route) for route in routes]
-    within = {
-        each for each in known if any(each.version == pool.version and each.overlaps(pool) for pool in pools)
-    }
+    within = {each for each in known if any(each.overlaps(pool) for pool in pools)}
     told: list[Prefix] = []
     for version in (4, 6):
         near = {each for each in within if each.version == version}

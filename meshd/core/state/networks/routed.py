@@ -73,8 +73,4 @@ def _within(subnet: Prefix, route: str) -> bool:
         around = ipaddress.ip_network(route, strict=False)
     except ValueError:
         return False
-    return (
-        around.version == subnet.version
-        and around.prefixlen < subnet.prefixlen
-        and subnet.network_address in around
-    )
+    return around.prefixlen < subnet.prefixlen and subnet.network_address in around

@@ -59,7 +59,7 @@ def parse_subnets(texts: Sequence[str], what: str = "subnet") -> list[Prefix]:
         )
     prefixes = sorted((_subnet(text, what) for text in texts), key=lambda prefix: prefix.version)
     for first, second in itertools.combinations(prefixes, 2):
-        if first.version == second.version and first.overlaps(second):
+        if first.overlaps(second):
             raise BadRequest(f"{what} {first} overlaps {what} {second}", "use subnets that do not overlap")
     return prefixes
 
@@ -77,7 +77,7 @@ def _subnet(text: str, what: str) -> Prefix:
             f"subnet {prefix} is too large: at most a /{32 - POOL_MAX_BITS}", "use a smaller subnet"
         )
     for forbidden, what in UNUSABLE:
-        if forbidden.version == prefix.version and forbidden.overlaps(prefix):
+        if forbidden.overlaps(prefix):
             raise BadRequest(
                 f"subnet {prefix} cannot be used: {forbidden} is {what}",
                 "choose another subnet, or omit --subnet",
