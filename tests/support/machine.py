@@ -75,6 +75,9 @@ class Machine(FakeKernel):
         if name in self.state.links:
             self.apply([ops.DelLink(name)])
 
+    def own_links(self, mark):
+        return dict(self.state.links)
+
     def ends_at(self, pid, ifname, cluster_mark):
         return [name for name, end in self.inside.items() if end == (pid, ifname)]
 

@@ -21,6 +21,7 @@ from meshd.model import text_ip
 from meshd.system.kernel.firewall import packetwatch
 from meshd.system.kernel.firewall.nft import Firewall
 from meshd.system.kernel.host import freezer, sockets
+from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import iproute
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
@@ -58,7 +59,7 @@ def examine(asked: Inquiry) -> Survey:
     own, peer = ip_address(asked.sender or asked.address).packed, ip_address(asked.peer).packed
     with iproute.connect() as ip:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
-    device = routing.name_of(indexes[0]) if indexes else ""
+    device = name_of(indexes[0]) if indexes else ""
     flows = {
         "out": packetwatch.bare(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
         "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),

@@ -15,7 +15,7 @@ import msgspec
 
 from meshd.errors import KernelError
 from meshd.features.diagnose.facts import Route
-from meshd.system.kernel import interfaces
+from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
 from meshd.system.kernel.rows import hostroutes
@@ -28,7 +28,6 @@ RTN_LOCAL = 2
 REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # RTN_* and FR_ACT_* use the same numbers
 REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
 NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
-name_of = interfaces.name_of
 
 
 class Packet(NamedTuple):

@@ -20,6 +20,7 @@ from meshd.core.plan import names
 from meshd.core.plan.host import parents
 from meshd.core.plan.host.parents import OtherNetwork, Parent, ParentRequest
 from meshd.core.state.addresses.singles import Allocation
+from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import (
     LAN_DRIVERS,
     mode_of,
@@ -174,7 +175,7 @@ async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> Async
     The VLAN sub-interfaces that meshd creates have no address, so that the host cannot be reached through
     them. They get a temporary link-local address until the ``with`` block ends.
     """
-    if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
+    if not has_ipv6(facts) or not _is_own_vlan(cluster, parent):
         yield await _wait_until_solicitable(cluster.reconciler, cluster.kernel, parent, facts)
         return
     kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
@@ -199,7 +200,7 @@ async def _wait_until_solicitable(
     A NIC that has just come up cannot send neighbour solicitations yet.
     """
     with trio.move_on_after(SOLICITS_WAIT_S):
-        while parent.solicits == "soon" and parents.has_ipv6(facts):
+        while parent.solicits == "soon" and has_ipv6(facts):
             await trio.sleep(PROBE_POLL_S)
             seen = await _read(reconciler, kernel, parent.name)
             if seen.missing:

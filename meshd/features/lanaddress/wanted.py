@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Set
 
 from meshd.core.plan import portranges
-from meshd.features.services.balancing.elements import family
+from meshd.core.state.families import version_of
 from meshd.features.services.balancing.publishing import Publishing
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
@@ -41,7 +41,7 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
         for id_ in self.get(ip, ()):
             if any(each.has_address(ip) for each in self._publishing.forwarded(id_)):
                 ready = (each for each in self._table.backends(id_) if each.state == "ready")
-                hosts = {each.endpoint.host for each in ready if each.address(family(ip))}
+                hosts = {each.endpoint.host for each in ready if each.address(version_of(ip))}
                 count, local = count + bool(hosts), local or self._me in hosts
         return count, local
 

@@ -17,6 +17,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
+from meshd.core.state.indexed import discard_nested
 from meshd.runtimes.docker import engine
 
 FILTERS = '{"type":["network","container"],"event":["start","die","connect","disconnect","rename"]}'
@@ -54,9 +55,7 @@ class Sandboxes:
         if (before := self._by_container.pop(sandbox.container, None)) is not None:
             self.by_key.pop(before.key, None)
             for name in _name_keys(before):
-                self._names[name].discard(before.container)
-                if not self._names[name]:
-                    del self._names[name]
+                discard_nested(self._names, name, before.container)
         if sandbox.key:
             self.by_key[sandbox.key] = self._by_container[sandbox.container] = sandbox
             for name in _name_keys(sandbox):

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 from meshd import shell
 from meshd.core.plan.host.bridges import Nic
 from meshd.core.plan.kerneloptions import OPTIONS
-from meshd.core.state.families import has_ipv6 as has_ipv6
+from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import is_routed, mode_of
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network

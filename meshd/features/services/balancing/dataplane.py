@@ -13,10 +13,10 @@ from meshd.core.plan.changes.kinds import NFT
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.plan.served import Claim, Served
+from meshd.core.state.families import version_of
 from meshd.errors import KernelError
 from meshd.features.services.balancing import flows, resets
 from meshd.features.services.balancing.balancer import Balancer
-from meshd.features.services.balancing.elements import family
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import hostports
@@ -160,7 +160,7 @@ class DataPlane:
         served, claims = self._served, [*self.balancer.publishing.closed]
         users = await hostports.PortUsers.read(self._cluster)
         holders = {
-            claim: users.holders(claim.ports, map(family, served.services[claim.service].ips))
+            claim: users.holders(claim.ports, map(version_of, served.services[claim.service].ips))
             for claim in claims
             if claim in self.balancer.publishing.closed
         }

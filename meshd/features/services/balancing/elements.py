@@ -8,19 +8,15 @@ from meshd.core.plan.elements import Elements, Value
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.core.state.families import version_of
 from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.features.services.model.table import Backend
 from meshd.model import Endpoint, HostId, Network, NetworkId, Service
 
 
-def family(ip: bytes) -> int:
-    """Return a packed address's IP version."""
-    return 4 if len(ip) == 4 else 6
-
-
 def address_in(endpoint: Endpoint, version: int) -> bytes | None:
     """Return an endpoint's address of one IP version."""
-    return next((ip for ip in endpoint.ips if family(ip) == version), None)
+    return next((ip for ip in endpoint.ips if version_of(ip) == version), None)
 
 
 def is_pooled(service: Service, ports: PortRange) -> bool:
@@ -52,7 +48,7 @@ def of_service(rules: Ruleset, service: Service, network: Network, backends: Seq
     if network.internal:
         found[rules.key("internal", bridge)] = b""
     for ip in service.ips:
-        version = family(ip)
+        version = version_of(ip)
         found[rules.key(f"targets{version}", SERVICES_MAC, ip)] = b""
         found[rules.key(f"addresses{version}", ip)] = b""
         found[rules.key(f"reachable{version}", bridge, ip)] = b""
@@ -74,7 +70,7 @@ def of_host_port(
     """
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
-    for version in map(family, service.ips):
+    for version in map(version_of, service.ips):
         size, ips = entry_slots(service, backends, version, me)
         found[rules.key(f"ports{version}", *key)] = b""
         found |= _balanced(rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target)
@@ -94,9 +90,9 @@ def _balanced(
 def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
     """Return the nftables set elements that make this host route, not bridge, a backend's packets."""
     found = {rules.key("watched", endpoint.mac): b""}
-    own = {family(ip): ip for ip in service.ips}
+    own = {version_of(ip): ip for ip in service.ips}
     for ip in endpoint.ips:
-        version = family(ip)
+        version = version_of(ip)
         found[rules.key(f"targets{version}", endpoint.mac, ip)] = b""
         if service.published:
             found[rules.key(f"backends{version}", ip)] = b""
@@ -113,9 +109,9 @@ def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId)
 def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
     """Return the nftables set elements that return a local backend's replies via the host that was called."""
     return {
-        published.key(f"next_hops{family(ip)}", own): ip
+        published.key(f"next_hops{version_of(ip)}", own): ip
         for ip in service.ips
-        if (own := address_in(endpoint, family(ip))) is not None
+        if (own := address_in(endpoint, version_of(ip))) is not None
     }
 
 
@@ -123,8 +119,8 @@ def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements
     """Return the nftables set elements that let a local endpoint exchange packets with services."""
     found: Elements = {}
     for ip in endpoint.ips:
-        found[rules.key(f"locals{family(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
-        found[rules.key(f"macs{family(ip)}", ip)] = endpoint.mac
+        found[rules.key(f"locals{version_of(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
+        found[rules.key(f"macs{version_of(ip)}", ip)] = endpoint.mac
     if endpoint.ifname == names.host(network):
         found |= {rules.key(name, endpoint.mac): b"" for name in ("watched", "own")}
     return found

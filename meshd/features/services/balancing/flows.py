@@ -11,8 +11,9 @@ from typing import NamedTuple
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, is_for_host, is_local, is_loopback
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.portranges import PortRange
+from meshd.core.state.families import version_of
 from meshd.core.state.readiness import Flows
-from meshd.features.services.balancing.elements import address_in, family
+from meshd.features.services.balancing.elements import address_in
 from meshd.features.services.model.table import Backend
 from meshd.model import Service
 
@@ -48,11 +49,11 @@ def targets(
     udp = [port for port in ports if port.protocol == "udp"]
     found: Targets = {}
     for ip in service.ips if udp else ():
-        usable = [(each, own) for each in backends if (own := address_in(each.endpoint, family(ip)))]
+        usable = [(each, own) for each in backends if (own := address_in(each.endpoint, version_of(ip)))]
         staying = [own for each, own in usable if each.flows_at(own) is Flows.KEEP]
-        refused = () if any(each.address(family(ip)) for each in backends) else (REFUSED[family(ip)],)
-        for port in (each for each in udp if each.has_family(family(ip))):
-            frontend = Frontend(family(ip), None if host else ip, port._replace(target=0))
+        refused = () if any(each.address(version_of(ip)) for each in backends) else (REFUSED[version_of(ip)],)
+        for port in (each for each in udp if each.has_family(version_of(ip))):
+            frontend = Frontend(version_of(ip), None if host else ip, port._replace(target=0))
             found[frontend] = frozenset((*refused, *((own, port.target) for own in staying)))
     return found
 
@@ -99,7 +100,9 @@ class StaleFlows:
         if is_for_host(flow):
             return False
         to_host = is_local(flow.dst, local)
-        for frontend in self._by_port.get((family(flow.dst), None if to_host else flow.dst, flow.dport), ()):
+        for frontend in self._by_port.get(
+            (version_of(flow.dst), None if to_host else flow.dst, flow.dport), ()
+        ):
             offset = flow.dport - frontend.ports.port if flow.from_port else 0
             target = flow.reply_src, flow.from_port - offset
             if not frontend.ports.has_address(flow.dst):

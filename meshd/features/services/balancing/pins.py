@@ -18,10 +18,10 @@ import trio
 
 from meshd.core.plan.elements import Element, key_fields
 from meshd.core.plan.rulesets import Expiring, Ruleset
+from meshd.core.state.families import version_of
 from meshd.errors import KernelError
 from meshd.features.hosts import queries
 from meshd.features.services.balancing import poolrules, pools
-from meshd.features.services.balancing.elements import family
 from meshd.features.services.balancing.pools import Choices
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.system.agent.cluster import Cluster
@@ -146,7 +146,7 @@ class PinExchange:
             if self._is_shared(id_):
                 service, backends = self._table[id_], self._table.backends(id_)
                 self._choices[id_] = {
-                    v: pools.choices(service, backends, v) for v in map(family, service.ips)
+                    v: pools.choices(service, backends, v) for v in map(version_of, service.ips)
                 }
                 for version, after in self._choices[id_].items():
                     grown |= version not in before or bool(after.members.keys() - before[version].members)

@@ -9,8 +9,9 @@ from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.families import version_of
 from meshd.features.services.balancing import elements
-from meshd.features.services.balancing.elements import family, is_pooled
+from meshd.features.services.balancing.elements import is_pooled
 from meshd.features.services.balancing.poolrules import AFFINITY_SLOTS
 from meshd.features.services.balancing.rules import AFFINITY
 from meshd.features.services.model.table import Backend
@@ -53,7 +54,7 @@ def of_ports(rules: Ruleset, service: Service) -> Elements:
         for each in portranges.parse_known(service.ports)
         if is_pooled(service, each)
         for ip in service.ips
-        for name in (f"pool_ports{family(ip)}",)
+        for name in (f"pool_ports{version_of(ip)}",)
         for port in each.ports
     }
 
@@ -64,7 +65,7 @@ def of_service(rules: Ruleset, service: Service, backends: Sequence[Backend]) ->
     if not any(is_pooled(service, each) for each in portranges.parse_known(service.ports)):
         return found
     for ip in service.ips:
-        version = family(ip)
+        version = version_of(ip)
         if service.affinity:
             members, slots = choices(service, backends, version)
             values = {number: rules.value(f"choices{version}", number) for number in members}
@@ -88,7 +89,7 @@ def of_entries(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) ->
         for port in each.ports:
             found[rules.key("shifted", shift, port)] = rules.value("shifted", each.target_of(port))
         for ip in service.ips:
-            if each.has_family(version := family(ip)):
+            if each.has_family(version := version_of(ip)):
                 key = (each.addresses(version), protocol, (each.ports[0], each.ports[-1]))
                 found[rules.key(f"entries{version}", *key)] = ip
                 found[rules.key(f"entry_shifts{version}", *key)] = rules.value(
@@ -104,15 +105,15 @@ def of_entry_slots(rules: Ruleset, service: Service, backends: Sequence[Backend]
     found: Elements = {}
     for ip in service.ips:
         if service.affinity:
-            found |= _pool(rules, "entry", ip, AFFINITY, choices(service, backends, family(ip)).members)
+            found |= _pool(rules, "entry", ip, AFFINITY, choices(service, backends, version_of(ip)).members)
         else:
-            size, ips = elements.entry_slots(service, backends, family(ip), me)
+            size, ips = elements.entry_slots(service, backends, version_of(ip), me)
             found |= _pool(rules, "entry", ip, size, dict(enumerate(ips)))
     return found
 
 
 def _pool(rules: Ruleset, kind: str, ip: bytes, size: int, slots: dict[int, bytes]) -> Elements:
-    sizes, name = f"{kind}_sizes{family(ip)}", f"{kind}_slots{family(ip)}"
+    sizes, name = f"{kind}_sizes{version_of(ip)}", f"{kind}_slots{version_of(ip)}"
     found = {rules.key(name, ip, slot): backend for slot, backend in slots.items()}
     if slots:
         found[rules.key(sizes, ip)] = rules.value(sizes, size)

@@ -14,8 +14,8 @@ from meshd.core.plan.changes.stale_flows import ConntrackEntry, TcpConnection
 from meshd.core.plan.elements import Element
 from meshd.core.plan.portranges import PortRange
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.families import version_of
 from meshd.core.state.readiness import Backend, Flows
-from meshd.features.services.balancing.elements import family
 from meshd.features.services.model.spec import port_maps
 from meshd.model import Service
 
@@ -110,7 +110,7 @@ class ResetConnections:
         for each in connections:
             if each.is_open:
                 _, src, dst, dport, *_ = each.tracked
-                key = self._rules.key(f"ended{family(src)}", src, each.sport, dst, dport)
+                key = self._rules.key(f"ended{version_of(src)}", src, each.sport, dst, dport)
                 self._until.pop(key, None)
                 self._until[key] = now + REMEMBERED_S
         self._keep(itertools.islice(self._until, max(0, len(self._until) - REMEMBERED_MAX), None))

@@ -22,9 +22,10 @@ from meshd.core.plan.elements import Elements, SetSpec
 from meshd.core.plan.host import verdicts
 from meshd.core.plan.routing import Entry, RouteSet, RoutingRule
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.families import version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.services.balancing.elements import family, zones
+from meshd.features.services.balancing.elements import zones
 from meshd.features.services.balancing.returnpath import route_into, subnets
 from meshd.features.services.ports.flows import Flow, TrafficKind
 from meshd.model import NetworkId
@@ -112,7 +113,7 @@ class HostAccess:
         cluster = self._cluster
         own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.host_access())))
         return {
-            each.network: [*map(family, each.ips)]
+            each.network: [*map(version_of, each.ips)]
             for each in own
             if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
         }

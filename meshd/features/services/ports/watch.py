@@ -7,8 +7,8 @@ from ipaddress import ip_network
 from meshd.alarms import Alarm
 from meshd.core.plan import names, portranges, publish
 from meshd.core.plan.elements import PROTOCOL_NAMES
+from meshd.core.state.families import version_of
 from meshd.core.state.store import Change
-from meshd.features.services.balancing.elements import family
 from meshd.features.services.health.required import checks_of
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import blocked
@@ -111,7 +111,7 @@ class PortWatch:
                 yield from _of_service(service, TrafficKind.FORWARDED)
             if check := checks_of(self._services, backend).get(service.name):
                 owner, bridge = f"service {service.name}", names.bridge(service.network)
-                for version in map(family, service.ips):
+                for version in map(version_of, service.ips):
                     yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
@@ -120,7 +120,7 @@ def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
     for each in publish.parse_known(endpoint.published):
         within = None if each.address is None else ip_network(text_ip(each.address))
         ports, protocol = range(each.first, each.first + each.count), PROTOCOL_NAMES[each.protocol]
-        for version in sorted({*each.families()} & {*map(family, endpoint.ips)}):
+        for version in sorted({*each.families()} & {*map(version_of, endpoint.ips)}):
             yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
 
 
@@ -130,5 +130,5 @@ def _of_service(service: Service, way: TrafficKind) -> Iterator[Flow]:
     own, published = map(portranges.parse_known, (service.ports, service.published))
     to_backends = (part for each in published for part in portranges.to_backends(each, own))
     for each in own if way is TrafficKind.CALLED else to_backends:
-        for version in filter(each.has_family, map(family, service.ips)):
+        for version in filter(each.has_family, map(version_of, service.ips)):
             yield Flow(way, owner, bridge, version, each.protocol, each.ports, each.target, each.where)
