@@ -133,9 +133,8 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _unless_disk_fails(hostaccess.resume_after_boot, cluster, cluster.writer)
         await _unless_disk_fails(detach.release_other_boots, cluster, features.addresses.former_addresses)
         features.kubernetes.enforcer.at_start()
-        await lan.delete_unused_vlans(
-            cluster, features.endpoints.adoption
-        )  # delete devices left by interrupted attaches
+        # Delete devices left by interrupted attaches.
+        await lan.delete_unused_vlans(cluster, features.endpoints.adoption)
         if cluster.bridges:
             await features.bridges.recover()
         if any(cluster.store.live(Kind.DOCKER_NETWORK)):

@@ -190,9 +190,8 @@ class Host:
             raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
             self._process.wait()  # reaps the previous daemon, which has exited
-        daemon.chown_to_daemon(
-            self.dir / "etc"
-        )  # as the systemd unit does, let the daemon read files that root wrote
+        # As the systemd unit does, let the daemon read files that root wrote.
+        daemon.chown_to_daemon(self.dir / "etc")
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
         with suppress(OSError, ValueError):  # the daemon reports a bad file

@@ -51,9 +51,8 @@ class Part(msgspec.Struct):
     # The network's desired objects that belong to no endpoint, such as the bridge and the VXLAN device.
     devices: Kernel = msgspec.field(default_factory=Kernel)
     local_objects: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
-    host_access: set[EndpointId] = (
-        set()
-    )  # endpoints that connect the host itself to the network (--host-access)
+    # Endpoints that connect the host itself to the network (--host-access).
+    host_access: set[EndpointId] = set()
     publishing: set[EndpointId] = set()  # local endpoints that publish ports
     local: dict[EndpointId, Endpoint] = {}
     remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have FDB and neighbour entries

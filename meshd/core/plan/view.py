@@ -47,9 +47,8 @@ class View(msgspec.Struct, frozen=True):
     # Endpoints that are being attached: the kernel is programmed before their records are written. A copy of
     # the view lists them among its ordinary endpoints and attachments.
     pending_attaches: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
-    unrecorded_networks: frozenset[NetworkId] = (
-        frozenset()
-    )  # networks that have running containers but no record
+    # Networks that have running containers but no record.
+    unrecorded_networks: frozenset[NetworkId] = frozenset()
     bridge_netfilter: bool = False  # the kernel has br_netfilter
     services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published

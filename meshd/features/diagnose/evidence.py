@@ -338,9 +338,8 @@ def _packets(tables: Tables, settings: Settings, node: Node, asked: Question) ->
 async def _overlaps(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
     """Report this host's routes that overlap the network at an end's address. Raises KernelError."""
     host = Place(cluster.host_name(cluster.me))
-    ips = [
-        parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))
-    ]  # skips invalid text
+    # Skips invalid text.
+    ips = [parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))]
     return tuple(
         host.fault_line(Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint).step()
         for route, alarm in await overlaps.read(cluster, [network])

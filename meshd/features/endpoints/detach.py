@@ -107,9 +107,8 @@ async def _release_and_delete(
         ended()
         await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
-            await delete_link(
-                cluster.reconciler, cluster.kernel, attachment.host_if
-            )  # in case the reconciler has not deleted it
+            # In case the reconciler has not deleted it.
+            await delete_link(cluster.reconciler, cluster.kernel, attachment.host_if)
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()

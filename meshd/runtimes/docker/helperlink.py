@@ -106,9 +106,8 @@ class HelperLink:
     async def sockets(self, verb: Verb, key: str) -> list[trio.socket.SocketType]:
         """Make a request, and return the sockets of the reply. Raises HelperError."""
         _, sockets = await self._exchange(verb, key)
-        if len(sockets) < (
-            SOCKETS_MAX if verb == "listeners" else 1
-        ):  # the kernel drops those that we cannot hold
+        # The kernel drops those that we cannot hold.
+        if len(sockets) < (SOCKETS_MAX if verb == "listeners" else 1):
             _close(sockets)
             raise HelperError("meshd has run out of file descriptors")
         return [*map(trio.socket.from_stdlib_socket, sockets)]

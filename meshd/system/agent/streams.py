@@ -87,9 +87,8 @@ class Streams:
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._answering = trio.CapacityLimiter(QUERIES_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
-        self._outbound_syncs: set[HostId] = (
-            set()
-        )  # the peers with which a sync started by this host is running
+        # The peers with which a sync started by this host is running.
+        self._outbound_syncs: set[HostId] = set()
         self._inbound_syncs: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
         self._open_scopes: set[trio.CancelScope] = set()
         # For each peer, the number of consecutive TCP connections that failed; least recently tried first.

@@ -237,9 +237,8 @@ class Server:
         except* Exception as group:
             self.log.error("api connection failed", uid=peer.uid, pid=peer.pid, exc_info=group)
         finally:
-            self._connections_by_uid -= Counter(
-                (peer.uid,)
-            )  # subtraction drops uids whose count reaches zero
+            # Subtraction drops uids whose count reaches zero.
+            self._connections_by_uid -= Counter((peer.uid,))
             await trio.aclose_forcefully(stream)
 
 

@@ -105,9 +105,8 @@ def _advice(word: str, ports: list[str], options: dict[str, list[str]]) -> str:
 
 
 def _starts_with_name(words: list[str]) -> bool:
-    if words and _NAME_OR_RANGE.fullmatch(
-        words[0]
-    ):  # "1-2 80" was a name and a port before there were ranges
+    # "1-2 80" was a name and a port before there were ranges.
+    if words and _NAME_OR_RANGE.fullmatch(words[0]):
         return any(map(_PORT.fullmatch, words[1:]))
     return bool(words) and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity"
 

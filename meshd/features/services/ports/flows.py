@@ -104,9 +104,8 @@ def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
         case TrafficKind.SENT:
             for hook, marked in (("prerouting", flow.marked), ("forward", False)):
                 yield Probe(hook, [_arriving(_anywhere(packet), flow.bridge, strict=False, marked=marked)])
-        case (
-            TrafficKind.FROM_HOST
-        ):  # even a loose check fails, because the source is one of the host's addresses
+        # Even a loose check fails, because the source is one of the host's addresses.
+        case TrafficKind.FROM_HOST:
             own = {**packet, "ct state": "untracked", "fib saddr": False, "fib saddr . mark": False}
             for hook in ("prerouting", "forward"):
                 yield Probe(hook, [_arriving(own, flow.bridge, strict=False, marked=False)])
