@@ -214,7 +214,7 @@ def test_names_work_across_an_upgrade_on_systemds_socket(world):
                 host.start(package, Manager(sockets={"dns": passed}))
                 wait_redirected(world)
                 # A lone host keeps the earlier version's surplus routing rules for a minute.
-                wait_for("nothing is missing", 30, lambda: not host.get("diff")["missing"])
+                wait_for("nothing is missing", 90, lambda: not host.get("diff")["missing"])
                 assert (ask(web.ns, "job"), ask(web.ns, "example.com")) == (job, [ANSWERS[FIRST]])
                 assert ("m_alive" in host.run("nft", "list", "ruleset").stdout) == (package is None)
                 host.stop()
