@@ -21,8 +21,7 @@ def wanted(networks: Iterable[Network]) -> list[RoutingRule]:
     """Return the rules if a network needs them. Any rule slows the host's route lookups until it reboots."""
     if all(map(has_default_route, networks)):
         return []
-    # Earlier versions write these rules without a protocol, and would add a second copy after a rollback.
-    return [RoutingRule(server.version, NAME_TABLE, source=server, protocol=0) for server in _SERVERS]
+    return [RoutingRule(server.version, NAME_TABLE, source=server) for server in _SERVERS]
 
 
 def _owns(entry: Entry) -> bool:
