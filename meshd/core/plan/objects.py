@@ -13,6 +13,8 @@ import msgspec
 
 from meshd.core.plan.elements import Element
 
+VXLAN_TTL = 64  # the TTL of the outer IP packet, regardless of the sysctl ip_default_ttl
+
 Where = Literal["self", "master"]
 """Which FDB has an entry: a VXLAN device's (``self``, MAC -> VTEP) or a bridge's (``master``)."""
 
@@ -36,6 +38,8 @@ class Vxlan(msgspec.Struct, frozen=True):
     vni: int
     local: bytes  # this host's VTEP address, packed
     port: int
+    ttl: int = VXLAN_TTL
+    learning: bool = False
 
 
 LinkKind = Literal["bridge", "vxlan", "veth", "macvlan", "ipvlan"]
@@ -78,6 +82,8 @@ class Link(msgspec.Struct, frozen=True):
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
     parent: str | None = None  # the parent interface, if this is a --host-access macvlan or ipvlan device
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
+    stp: bool = False  # a network's bridge runs the spanning tree protocol, which delays each new port
+    mcast_snooping: bool = False  # a network's bridge filters multicast by IGMP and MLD
 
 
 def container_device(name: str, kind: str, alias: str) -> Link:

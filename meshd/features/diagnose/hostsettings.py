@@ -10,6 +10,7 @@ from pathlib import Path
 
 from meshd import shell
 from meshd.core.plan import barrier, names
+from meshd.core.plan.objects import VXLAN_TTL
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.policy.enforce import tracker
 from meshd.features.policy.nftables import tracking
@@ -17,7 +18,6 @@ from meshd.features.services.ports.rules import HALF_CLOSED_S
 from meshd.model import text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import OK, WARN, Finding
-from meshd.system.kernel.devices.linkwrite import VXLAN_TTL
 from meshd.system.kernel.host import sysctls
 from meshd.system.kernel.host.sysctls import CONNTRACK, TCP_TIMEOUT, TCP_TIMEOUTS_S
 

@@ -163,7 +163,8 @@ def test_a_vxlan_device_joins_its_bridge_and_gets_its_address_as_pyroute2_says_i
         "mx01234567", "vxlan", "meshd:c1:n1", 1450, master="mo01234567", vxlan=Vxlan(5001, local, 4789)
     )
     first = linkwrite.adjust(vxlan, seen(vxlan), 7, inet6=True)[0]
-    assert first == encoded([("IFLA_MASTER", 7), info("vxlan", [(name, text)])], flags=1, index=5)
+    settings = [(name, text), ("IFLA_VXLAN_TTL", 64), ("IFLA_VXLAN_LEARNING", 0)]
+    assert first == encoded([("IFLA_MASTER", 7), info("vxlan", settings)], flags=1, index=5)
 
 
 def test_names_marks_and_deletions_are_said_as_pyroute2_says_them():

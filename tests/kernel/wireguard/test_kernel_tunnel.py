@@ -116,6 +116,16 @@ def test_removal_leaves_no_device_route_or_rule(here, end):
     end.remove(NAME, SINK_NAME, WANT.prefix)
 
 
+@pytest.mark.parametrize(("device", "mtu"), [(NAME, 1000), (SINK_NAME, 1300)])
+def test_a_changed_mtu_is_noticed_and_repaired(here, end, device, mtu):
+    end.apply(WANT, ALL)
+    before = end.look(WANT)
+    here.ip(f"link set {device} mtu {mtu}")
+    assert end.look(WANT) != before
+    end.apply(WANT, ALL)
+    assert end.look(WANT) == before
+
+
 def test_a_host_without_ipv6_is_told_how_to_boot(here, end):
     here.link.refuse(RTM_GETRULE, errno.EAFNOSUPPORT)
     with pytest.raises(KernelError) as caught:

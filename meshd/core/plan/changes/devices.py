@@ -10,7 +10,7 @@ from meshd.model import text_ip, text_mac
 MAC_BYTES = 6
 FIELDS = (
     "kind", "vxlan", "parent", "mode", "alias", "mtu", "mac", "master", "port", "narrow", "localnet", "up",
-    "netfilter", "accept_local", "quiet",
+    "netfilter", "accept_local", "quiet", "stp", "mcast_snooping",
 )  # fmt: skip
 _OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local", "quiet")
 """The fields of Link that are not compared if their desired value is None, False or 0."""

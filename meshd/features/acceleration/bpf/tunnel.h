@@ -14,7 +14,7 @@
 
 #define AF_INET			2
 #define LOOPBACK_IFINDEX	1
-#define TUNNEL_TTL		64	/* VXLAN_TTL in kernel/devices/linkwrite.py */
+#define TUNNEL_TTL		64	/* VXLAN_TTL in core/plan/objects.py */
 #define VXLAN_HAS_VNI		0x08000000
 #define ECN_MASK		3
 #define ECN_ECT0		2

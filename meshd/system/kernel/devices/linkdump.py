@@ -22,6 +22,7 @@ IFLA_LINKINFO, IFLA_IFALIAS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_LINK_NETNSID = 18
 IFLA_TXQLEN, IFLA_PROP_LIST = 13, 52  # IFLA_PROP_LIST holds only a device's alternative names
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
+IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING, IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING = 5, 7, 5, 23
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
 IPV4_DEVCONF_ROUTE_LOCALNET = 26  # from linux/ip.h; numbering starts at 1, so its array index is 25
 NARROW = {8: 2, 18: 2, 19: 1}
@@ -118,7 +119,8 @@ class LinkInfo(NamedTuple):
         """Return the settings of a VXLAN device."""
         local = self.data.get(IFLA_VXLAN_LOCAL) or self.data.get(IFLA_VXLAN_LOCAL6) or b""
         port = int.from_bytes(self.data.get(IFLA_VXLAN_PORT, b""), "big")
-        return Vxlan(frames.number(self.data.get(IFLA_VXLAN_ID)), local, port)
+        ttl, learning = (frames.number(self.data.get(at)) for at in (IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING))
+        return Vxlan(frames.number(self.data.get(IFLA_VXLAN_ID)), local, port, ttl, bool(learning))
 
     @property
     def localnet(self) -> bool:
@@ -254,6 +256,8 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
             # reconciler would otherwise keep trying to set the flag.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
+    # On a LAN bridge, the operator may turn on STP and multicast snooping.
+    bridge = seen.data if seen.kind == "bridge" and not names.is_lan_bridge(seen.alias) else {}
     return Link(
         name=seen.name,
         kind=cast("LinkKind", seen.kind),
@@ -269,6 +273,8 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         quiet=all(seen.ipv4_setting(at) == value for at, value in QUIET.items()),
         parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
         mode=seen.mode or None,
+        stp=bool(frames.number(bridge.get(IFLA_BR_STP_STATE))),
+        mcast_snooping=bool(frames.number(bridge.get(IFLA_BR_MCAST_SNOOPING))),
         localnet=seen.localnet,
         netfilter=seen.kind == "bridge"
         and all(frames.number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),

@@ -17,14 +17,13 @@ from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
 from meshd.core.plan.objects import Link, Port, Vxlan
 from meshd.system.kernel.devices import linkdump
+from meshd.system.kernel.devices.linkdump import IFLA_BR_MCAST_SNOOPING, IFLA_BR_STP_STATE
 from meshd.system.kernel.netlink import frames
-
-VXLAN_TTL = 64  # the TTL of the outer IP packet, regardless of the sysctl ip_default_ttl
 
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
-IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING, IFLA_BR_VLAN_DEFAULT_PVID = 5, 23, 39
-IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING, IFLA_VXLAN_UDP_CSUM, IFLA_VXLAN_DF = 5, 7, 18, 29
+IFLA_BR_VLAN_DEFAULT_PVID = 39
+IFLA_VXLAN_UDP_CSUM, IFLA_VXLAN_DF = 18, 29
 VXLAN_DF_SET = 1
 
 _NO_STP_OR_SNOOPING = frames.u32(IFLA_BR_STP_STATE, 0) + frames.attribute(IFLA_BR_MCAST_SNOOPING, b"\0")
@@ -106,8 +105,8 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
         first += frames.u32(linkdump.IFLA_MASTER, master)
     if link.mac is not None and seen.mac != link.mac:
         first += frames.attribute(linkdump.IFLA_ADDRESS, link.mac)
-    if link.vxlan is not None and seen.vxlan.local != link.vxlan.local:
-        first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _local(link.vxlan)))
+    if link.vxlan is not None and seen.vxlan != link.vxlan:
+        first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _adjustable(link.vxlan)))
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
         # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down in the same request, because
@@ -237,17 +236,21 @@ def _data(link: Link, df: bool) -> bytes:
     return b"" if link.vxlan is None else _vxlan(link.vxlan, df)
 
 
-def _local(vxlan: Vxlan) -> bytes:
-    """Pack the source address, the only VXLAN setting that we change in place."""
+def _adjustable(vxlan: Vxlan) -> bytes:
+    """Pack the VXLAN settings that we change in place."""
     kind = linkdump.IFLA_VXLAN_LOCAL if len(vxlan.local) == 4 else linkdump.IFLA_VXLAN_LOCAL6
-    return frames.attribute(kind, vxlan.local)
+    return (
+        frames.attribute(kind, vxlan.local)
+        + frames.attribute(linkdump.IFLA_VXLAN_TTL, bytes([vxlan.ttl]))
+        + frames.attribute(linkdump.IFLA_VXLAN_LEARNING, bytes([vxlan.learning]))
+    )
 
 
 def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
-    settings = {IFLA_VXLAN_TTL: VXLAN_TTL, IFLA_VXLAN_LEARNING: 0, IFLA_VXLAN_UDP_CSUM: 1}
+    settings = {IFLA_VXLAN_UDP_CSUM: 1}
     if df:
         settings[IFLA_VXLAN_DF] = VXLAN_DF_SET
-    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _local(vxlan)
+    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _adjustable(vxlan)
     data += frames.attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
     return data + b"".join(frames.attribute(kind, bytes([value])) for kind, value in settings.items())
 

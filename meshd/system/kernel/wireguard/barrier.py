@@ -70,7 +70,9 @@ class Barrier:
         routes = self._routing.routes((MAIN_TABLE, LOCAL_TABLE), {}, [6])
         found = {part for part, entry in barrier_entries(want).items() if entry in routes}
         sink = linkdump.get(self._netlink, want.sink)
-        if sink is None or not (_is_sink(sink) and sink.flags & linkdump.IFF_LOWER_UP):
+        if sink is None or not (
+            _is_sink(sink) and sink.mtu == SINK_MTU and sink.flags & linkdump.IFF_LOWER_UP
+        ):
             found.discard(SINK)
         ours, wanted = self._rules(want.prefix)
         return found | {RULE} if ours == {wanted} else found

@@ -170,6 +170,9 @@ class Wireguard:
         # Create the device and set the alias that marks it as ours in one send, which the kernel completes
         # even if the daemon is killed.
         new = [linkwrite.new_device(want.name, "wireguard")] if seen is None else []
+        if seen is not None and not seen.inet6:
+            # An MTU below 1,280 has removed IPv6, so the kernel would refuse the whole next request.
+            send(self._netlink, [linkwrite.change(named + settings, up=False)])
         send(self._netlink, [*new, linkwrite.change(named + settings + linkwrite.NO_LINK_LOCAL)])
         self._wireguard(seen).set_device(want.name, self._secret, device.port)
         send(self._netlink, [linkwrite.change(named, up=device.up)])
