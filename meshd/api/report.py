@@ -36,7 +36,7 @@ async def local_files(
         "status": status(),
         "members": members(cluster, cluster.node, cluster.clock),
         "networks": all_networks(cluster),
-        "diff": await diff(cluster, cluster.reconciler, cluster.kernel),
+        "diff": await diff(cluster),
         "doctor": await doctor.examine(examiner),
         "events": cluster.events.recent(),
         "keys": ringkeys.list_keys(cluster, cluster.node),

@@ -63,6 +63,22 @@ def ask(ns, ip, port, protocol="tcp", *, size=1, **options):
         return type(error).__name__
 
 
+def answers(ns, ip, port):
+    """Return whether a Server answers within a second. Use this to poll."""
+    return isinstance(ask(ns, ip, port, seconds=1), tuple)
+
+
+def resolves(ns, server):
+    """Return whether a name server knows the name "web". Use this to poll."""
+    with socket_in(ns, server, "udp") as sock:
+        sock.settimeout(1)
+        try:
+            sock.sendto(b"id\x01\x00\x00\x01" + bytes(6) + b"\x03web\x00\x00\x01\x00\x01", (server, 53))
+            return any(sock.recv(512)[6:8])  # the number of answers
+        except OSError:
+            return False
+
+
 class Server:
     """Answers TCP and UDP in both families with its name and the caller's address, padded like the request."""
 

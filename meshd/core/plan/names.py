@@ -41,6 +41,7 @@ HOST = BRIDGE + "x"
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
 RESOLVED = "moresolved"  # the device on which `meshctl dns host` configures systemd-resolved
+RESOLVED_PEER = "mpresolved"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
 MAC_FOLLOWS = b"itsmac"  # in the id of an adopted endpoint, separates the lost id's first bytes from the MAC

@@ -7,6 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
+from meshd.core.plan.changes.findings import WHY_ABSENT
+from meshd.core.plan.claims import ACCELERATION_PREFERENCE
+from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, ipsec, plan, underlay
@@ -15,6 +18,7 @@ from meshd.features.acceleration.plan import Entry, Handle, Plan
 from meshd.model import EndpointId, HostFacts, NetworkId
 from meshd.system.agent.reconcile.bypass import Written
 from meshd.system.kernel import failures
+from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import brnetfilter, sysctls
 from meshd.system.kernel.netlink.netlink import Netlink
 
@@ -84,6 +88,16 @@ class Datapath:
             self._me = written.view.hosts.get(written.view.me)
             self._choose_tunnel()
             self._attached &= self._usable.keys()
+
+    def missing(self) -> list[Finding]:
+        """List the tc filters that another program has deleted. Raises KernelError."""
+        link, where = self._netlink, f"ingress pref {ACCELERATION_PREFERENCE} (acceleration)"
+        return [
+            Finding("tc", f"filter dev {device.name} {where}", WHY_ABSENT)
+            for index, usable in self._usable.items()
+            if self._running and usable and not filters.inspect(link, index, self._vxlan_port).attached
+            if (device := linkdump.get(link, "", index))
+        ]
 
     def spare(self, port: str, *, spared: bool) -> None:
         """Leave a new bridge port without a qdisc, so that another program can add its own, or end that."""

@@ -16,7 +16,15 @@ import trio
 from meshd import __version__, shell
 from meshd.core.swim.members import State
 from meshd.errors import KernelError
-from meshd.features.diagnose import collisions, flushes, hostsettings, hostsurvey, kubernetes, paused
+from meshd.features.diagnose import (
+    collisions,
+    flushes,
+    hostsettings,
+    hostsurvey,
+    kubernetes,
+    managers,
+    paused,
+)
 from meshd.features.diagnose.context import CLOCK, Doctor
 from meshd.features.hosts import queries
 from meshd.features.hosts.health import problems
@@ -27,7 +35,6 @@ from meshd.model import HostId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import ABSENT, FAIL, OK, WARN, Finding
 from meshd.system.agent.query import Query
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 
 NAMED_MAX = 5
@@ -181,14 +188,14 @@ def _clocks(off: dict[str, float]) -> Finding:
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
-async def _unnoticed(reconciler: Reconciler) -> Finding | None:
+async def _unnoticed(cluster: Cluster) -> Finding | None:
     """Report a missing kernel object that the daemon has not noticed yet.
 
     The daemon is slow to notice changes to iptables-legacy, so this compares the kernel's state afresh.
     """
     with suppress(KernelError), trio.move_on_after(COMPARE_S):
-        if not any(reconciler.counts().values()):
-            for each in (await reconciler.diff())["missing"][:1]:
+        if not any(cluster.reconciler.counts().values()):
+            for each in (await cluster.reconciler.diff())["missing"] or await cluster.hooks.missing():
                 return Finding("kernel", WARN, f"{each.what}: {each.why}", each.remedy or "meshctl diff")
     return None
 
@@ -199,7 +206,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     with suppress(KernelError):
         await local_checks.run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
-    if unnoticed := await _unnoticed(cluster.reconciler):
+    if unnoticed := await _unnoticed(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
     found += await cluster.reconciler.in_kernel_thread(collisions.findings)
@@ -207,7 +214,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     found += [*await ask_others(cluster), *watched(cluster, mtu_watch)]
     found += kubernetes.checks(cluster)
     found += [finding for check in cluster.hooks.checks for finding in check()]
-    found += [*hostsettings.findings(cluster), *flushes.findings()]
+    found += [*hostsettings.findings(cluster), *flushes.findings(), *managers.findings()]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()

@@ -14,10 +14,7 @@ from meshd.features.diagnose.requests import Ends, PingRequest, TraceRequest
 from meshd.features.hosts import paths
 from meshd.system.agent import hooks
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
 from meshd.system.http.route import ALL_HOSTS, Call, Query, Route, hosts_named
-from meshd.system.kernel.namespace import Namespace
 
 HOST = Query("host", "Check the host with this name or id.")
 TRACE_ENDS = (
@@ -36,17 +33,18 @@ class DiffShape(msgspec.Struct, frozen=True):
     foreign: list[Finding]
 
 
-async def diff(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> DiffShape:
-    """Compare the desired state with the kernel, including missing bridge ports. Raises KernelError."""
-    found = await reconciler.diff()
+async def diff(cluster: Cluster) -> DiffShape:
+    """Compare the desired state with the kernel, including the features' objects. Raises KernelError."""
+    found = await cluster.reconciler.diff()
     missing = [Finding(each.object, each.what, each.why, each.remedy) for each in found["missing"]]
-    findings = {**found, "missing": [*missing, *await keeper.findings(tables, reconciler, kernel)]}
+    missing += await keeper.findings(cluster, cluster.reconciler, cluster.kernel)
+    findings = {**found, "missing": [*missing, *await cluster.hooks.missing()]}
     return DiffShape(not findings["missing"] and not findings["stale"], **findings)
 
 
-async def _get_diff(tables: Tables, reconciler: Reconciler, kernel: Namespace, call: Call) -> DiffShape:
+async def _get_diff(cluster: Cluster, call: Call) -> DiffShape:
     """Compare this host's kernel with the cluster's state."""
-    return await diff(tables, reconciler, kernel)
+    return await diff(cluster)
 
 
 async def _run_doctor(cluster: Cluster, examiner: Doctor, call: Call) -> list[hooks.Finding]:

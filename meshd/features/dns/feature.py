@@ -14,6 +14,7 @@ from meshd.features.dns.server import Resolver
 from meshd.model import Endpoint, Kind, Network, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.reports import DevicesChanged
 from meshd.system.process.ondemand import on_demand
 
 
@@ -78,6 +79,7 @@ class DnsFeature(Feature):
             index={Kind.RECORD: self.static_names.follow},
             rulesets=[resolver.redirect, resolver.redirect.labels],
             routing=[resolver.reply_rules],
+            missing=[resolver.missing],
             on_record={
                 Kind.ENDPOINT: endpoint_changed,
                 Kind.LOCAL_ENDPOINT: endpoint_changed,
@@ -86,5 +88,9 @@ class DnsFeature(Feature):
                 Kind.ATTACHMENT: attachment_changed,
                 Kind.RECORD: forget,
             },
-            on_event={swim.MemberAlive: forget, swim.MemberFailed: forget},
+            on_event={
+                swim.MemberAlive: forget,
+                swim.MemberFailed: forget,
+                DevicesChanged: resolver.device_changed,
+            },
         )

@@ -17,6 +17,7 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.features.dns import outage, replyrules
 from meshd.features.dns.directory import Directory
@@ -30,7 +31,9 @@ from meshd.features.dns.udp import UdpServer
 from meshd.model import Address, EndpointId
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.reports import DevicesChanged, ExtrasRepaired
 from meshd.system.agent.sockets import bind
+from meshd.system.kernel.firewall import nameserver
 from meshd.system.kernel.firewall.redirected import Flows
 
 if TYPE_CHECKING:
@@ -45,6 +48,7 @@ ALARM = AlarmKind("names", check="names")
 BEAT_S = 2.0
 CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
 UNUSED_CHECK_S = 30.0  # the same on a quiet host without endpoints
+REPAIR_PAUSE_S = 1.0  # limits the cost of a conflict with a program that keeps deleting the addresses
 
 OPEN_QUERIES_MAX = 4096  # limit on sockets for relayed UDP queries; each costs meshd at most 6 KiB
 CONNECTIONS_MAX = 512  # limit on TCP clients; each holds two sockets and at most one message per direction
@@ -112,6 +116,16 @@ class Resolver:
     def check_redirect(self) -> None:
         """Reinstall the DNS redirect now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()
+
+    def device_changed(self, event: DevicesChanged) -> None:
+        """Check the name server's addresses now, if their device has changed."""
+        if not event.device or event.device in nameserver.DEVICES:
+            self.check_redirect()
+
+    async def missing(self) -> list[Finding]:
+        """List the addresses and devices that the name server lacks. Raises KernelError."""
+        cluster = self._cluster
+        return await cluster.reconciler.in_kernel_thread(cluster.kernel.names.missing) if self.serves else []
 
     def refused(self) -> dict[str, int]:
         """Return how many queries and connections were refused or dropped, by reason."""
@@ -224,7 +238,7 @@ class Resolver:
         cluster = self._cluster
         opens = cluster.settings.firewall.open_forward
         try:
-            await cluster.reconciler.in_kernel_thread(
+            repaired = await cluster.reconciler.in_kernel_thread(
                 functools.partial(cluster.kernel.names.open, opens=opens)
             )
         except KernelError:
@@ -235,6 +249,9 @@ class Resolver:
             self.reply_rules.put(None, replyrules.wanted(cluster.networks.values()))
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()
+        if repaired:
+            cluster.hooks.on_event(ExtrasRepaired(repaired))
+            await trio.sleep(REPAIR_PAUSE_S)
         if self.redirect.error is not None:
             raise self.redirect.error
 

@@ -228,4 +228,5 @@ class HostsFeature(Feature):
             on_leave=[self.narrow_paths.withdraw],
             rulesets=[self.narrow_paths.ruleset],
             routing=self.narrow_paths.routes.sets,
+            missing=[self.narrow_paths.missing],
         )

@@ -23,7 +23,7 @@ from meshd.core.node import PathChanged, TopologyChanged
 from meshd.core.plan import clamp, names, tunnel
 from meshd.core.plan.kerneloptions import MISSING, MissingOptionError
 from meshd.core.plan.narrowroutes import NarrowRoutes
-from meshd.core.plan.objects import Route
+from meshd.core.plan.objects import Finding, Route
 from meshd.core.plan.served import Served
 from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
 from meshd.core.state.pathcheck import Limit, limit_of, relayed_limit
@@ -61,6 +61,7 @@ class NarrowPaths:
         self._mtus: dict[HostId, int] = {}  # the tunnels that have an MTU of their own
         self._whole_only: set[HostId] = set()  # the peers among those whose paths drop IP fragments
         self._used: set[NetworkId] = set()  # the networks that were in use here in the last round
+        self._filtered: set[NetworkId] = set()  # the networks that have been given tc filters
         self._programmed = True  # whether the kernel may have routes; an earlier daemon may have left some
         # Whether this host has sent itself an error about a connection to its own published port. The socket
         # ignores the new path MTU until the kernel drops its cached routes.
@@ -281,8 +282,16 @@ class NarrowPaths:
         await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
         if refresh:
             await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
+        self._filtered = self._filtered & filtered
         await in_kernel_thread(kernel.second_pass, filtered, known)
-        self._programmed = bool(mtus)
+        self._programmed, self._filtered = bool(mtus), filtered
+
+    async def missing(self) -> list[Finding]:
+        """List the tc filters that have been deleted since the last round. Raises KernelError."""
+        if not self._filtered:
+            return []
+        cluster = self._cluster
+        return await cluster.reconciler.in_kernel_thread(cluster.kernel.missing_second_pass, self._filtered)
 
 
 def _addresses(error: bytes) -> tuple[bytes, bytes]:

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.config import UNDERLAY_CHECK_S
+from meshd.core.plan.objects import Finding
 from meshd.core.swim.members import State
 from meshd.errors import KernelError, MeshdError
 from meshd.features.lanaddress.election import Action, Election, Situation, candidates, fitness
@@ -38,6 +39,7 @@ class Keeper:
         self._elections: dict[bytes, Election] = {}
         self._troubles: dict[bytes, tuple[float, str]] = {}  # until when this host is excused, and why
         self._surveyed: set[bytes] = set()  # the wanted addresses at the last survey of the kernel
+        self._lost: set[bytes] = set()  # the addresses that another program deleted, until a host takes them
         self._survey_at = 0.0
         self._started_at = cluster.clock.now()
         self._leaving_until = -math.inf
@@ -101,6 +103,11 @@ class Keeper:
         for ip in [*self._lan.survey.held]:
             await self._lan.release(ip)
 
+    async def missing(self) -> list[Finding]:
+        """List the addresses that another program has deleted here, and that no host has taken since."""
+        why = "this LAN address was deleted, and no host has taken it again yet"
+        return [Finding("addr", f"{text_ip(ip)}/{8 * len(ip)}", why) for ip in sorted(self._lost)]
+
     def _kept(self) -> list[bytes]:
         return sorted(ip for ip in self._lan.survey.held if ip in self._wanted)
 
@@ -124,8 +131,10 @@ class Keeper:
         wanted, claims = {*self._wanted}, lanholders.all_claims(cluster)
         if cluster.clock.now() >= self._survey_at or wanted != self._surveyed:
             self._survey_at, self._surveyed = cluster.clock.now() + UNDERLAY_CHECK_S, wanted
+            held = {*lan.survey.held}
             # A claim shows an address that a service gave up while this daemon was down.
             await lan.look(wanted | {ip for ip in claims if cluster.me in claims[ip]})
+            self._lost |= held - lan.survey.held.keys()
             claims = lanholders.all_claims(cluster)
         for ip in sorted(wanted | lan.survey.held.keys()):
             if ip not in self._elections:
@@ -142,6 +151,11 @@ class Keeper:
         for ip in self._elections.keys() - wanted - lan.survey.held.keys():
             del self._elections[ip]
             self._troubles.pop(ip, None)
+        self._lost = {
+            ip
+            for ip in (self._lost & wanted) - lan.survey.held.keys()
+            if not any(claim.term for claim in self._peers(claims.get(ip, {})).values())
+        }
         doubtful = (ip for ip in wanted if self._in_doubt(ip, claims.get(ip, {})))
         witnesses_at = await lan.check_witnesses({ip: self._witnesses(claims.get(ip, {})) for ip in doubtful})
         await self._publish()

@@ -43,6 +43,7 @@ class LanAddressPart:
             tasks=[keeper.run],
             hand_over=[keeper.hand_over],
             on_leave=[keeper.withdraw],
+            missing=[keeper.missing],
             rulesets=[self.lan.ruleset],
         )
         yield Hooks(

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from meshd.core.node import Received
+from meshd.core.plan import objects
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.view import View
@@ -93,6 +94,8 @@ class Hooks:
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
     routing: Sequence[RouteSet] = ()
     """The feature's routing rules and routes, which the reconciler keeps in the kernel."""
+    missing: Sequence[Callable[[], Awaitable[list[objects.Finding]]]] = ()
+    """Functions that list, for `meshctl diff`, the missing kernel objects that the feature itself writes."""
     extend_view: Sequence[Callable[[View], View]] = ()
     """Functions that add the feature's objects to the state from which the reconciler plans."""
     networks_in_use: Sequence[Callable[[], Iterable[NetworkId]]] = ()
@@ -125,6 +128,7 @@ class Registry:
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.on_stop: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
+        self._missing: list[Callable[[], Awaitable[list[objects.Finding]]]] = []
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
         self.blocks_deletions: list[Callable[[], bool]] = []
@@ -144,6 +148,7 @@ class Registry:
         self.on_leave += hooks.on_leave
         self.on_stop += hooks.on_stop
         self.jobs += hooks.jobs
+        self._missing += hooks.missing
         self.extend_view += hooks.extend_view
         self.networks_in_use += hooks.networks_in_use
         self.blocks_deletions += hooks.blocks_deletions
@@ -163,6 +168,10 @@ class Registry:
     async def hand_over(self, *, leaving: bool) -> list[str]:
         """Let the features move this host's duties to other hosts. Return their warnings."""
         return [warning for hand_over in self._hand_over for warning in await hand_over(leaving)]
+
+    async def missing(self) -> list[objects.Finding]:
+        """List the missing kernel objects that the reconciler does not write. Raises KernelError."""
+        return [finding for missing in self._missing for finding in await missing()]
 
     def index(self, change: Change) -> None:
         """Update the features' lookup tables."""

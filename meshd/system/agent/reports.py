@@ -29,7 +29,7 @@ class KernelRepaired(NamedTuple):
 
 
 class ExtrasRepaired(NamedTuple):
-    """The reconciler has repaired the tunnel, a ruleset, a route set or meshd's rules in another firewall."""
+    """The daemon has repaired objects that have no ops, such as the tunnel, a ruleset or a route set."""
 
     objects: Sequence[Named]
 
@@ -42,6 +42,8 @@ class KernelFight(NamedTuple):
 
 class DevicesChanged(NamedTuple):
     """A device or address that is not meshd's has changed."""
+
+    device: str = ""  # empty if any device may have changed
 
 
 class PortsChanged(NamedTuple):

@@ -17,7 +17,7 @@ from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Tcp
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.host.forwarding import Forwarding
 from meshd.core.plan.host.ownaddress import AddressCriteria
-from meshd.core.plan.objects import Dump, Kernel, Link, PeerDevice, Route
+from meshd.core.plan.objects import Dump, Finding, Kernel, Link, PeerDevice, Route
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state import kubeservices
 from meshd.model import NetworkId
@@ -232,6 +232,10 @@ class Namespace:
     def second_pass(self, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
         """Give these networks the tc filters for narrow paths. The rest of ``ours`` lose them."""
         secondpass.ensure(self._netlink, wanted, ours)
+
+    def missing_second_pass(self, wanted: Set[NetworkId]) -> list[Finding]:
+        """List the tc filters for narrow paths that these networks lack. Raises KernelError."""
+        return secondpass.missing(self._netlink, wanted)
 
     def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""

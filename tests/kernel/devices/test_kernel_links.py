@@ -12,7 +12,7 @@ import pytest
 
 from meshd.config import NETLINK_BATCH
 from meshd.core.plan import names
-from meshd.core.plan.changes.devices import why_recreate
+from meshd.core.plan.changes.devices import differing_fields, why_recreate
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
 from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
@@ -64,6 +64,34 @@ def bring_up(host, family=4):
     desired = kernel(0, family)
     assert put(host, desired.links[BRIDGE], desired.links[VXLAN]) == []
     return desired
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize(
+    ("name", "setting"),
+    [
+        (BRIDGE, "bridge stp_state 1"),
+        (BRIDGE, "bridge mcast_snooping 1"),
+        (VXLAN, "vxlan learning"),
+        (VXLAN, "vxlan ttl 1"),
+    ],
+)
+def test_a_changed_bridge_or_vxlan_setting_is_repaired_in_place(host, name, setting):
+    want = bring_up(host).links[name]
+    ip_batch(host, f"link set {name} type {setting}")
+    assert differing_fields(want, host.kernel.own_links(MARK)[name])
+    assert put(host, want) == []
+    assert differing_fields(want, host.kernel.own_links(MARK)[name]) == []
+
+
+def test_a_deleted_filter_for_narrow_paths_is_listed_until_it_is_added_again(host):
+    bring_up(host)
+    for _ in range(2):
+        host.kernel.second_pass({NETWORK}, ())
+        assert host.kernel.missing_second_pass({NETWORK}) == []
+        host.run("tc", "filter", "delete", "dev", VXLAN, "egress")
+        (finding,) = host.kernel.missing_second_pass({NETWORK})
+        assert finding.what == f"filter dev {VXLAN} egress pref 54 (narrow path)"
 
 
 @pytest.mark.parametrize("family", [4, 6])

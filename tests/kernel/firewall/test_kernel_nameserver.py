@@ -152,3 +152,45 @@ def test_the_servers_addresses_come_back_after_they_were_cleared(host):
     for step in (kernel.names.open, kernel.names.clear, kernel.names.open):
         netns.call(step)
     assert NAME_SERVERS[0] in netns.run("ip", "address").stdout
+
+
+RESOLVED_PAIR = """ip link add moresolved up type veth peer name mpresolved; ip link set mpresolved up
+ip address add 169.254.53.53/32 dev moresolved"""
+DAMAGE = {
+    "ip address flush dev lo scope global": ["169.254.53.53/32 dev lo", "fd53::53/128 dev lo"],
+    "ip link set lo down; ip link set lo up": ["fd53::53/128 dev lo"],
+    "ip address flush dev moresolved": ["169.254.53.53/32 dev moresolved"],
+    "ip link set moresolved down; ip link set mpresolved down": ["dev moresolved", "dev mpresolved"],
+}
+
+
+@pytest.mark.parametrize("command", DAMAGE)
+def test_lost_addresses_and_link_states_are_listed_until_they_are_repaired(host, command):
+    netns, kernel = host
+    netns.run("sh", "-ec", RESOLVED_PAIR)
+    assert kernel.names.missing() == netns.call(kernel.names.open) == []
+    netns.run("sh", "-ec", command)
+    assert [each.what for each in kernel.names.missing()] == DAMAGE[command]
+    assert [what for _, what in netns.call(kernel.names.open)] == DAMAGE[command]
+    assert kernel.names.missing() == netns.call(kernel.names.open) == []
+
+
+def test_the_veth_pair_for_resolved_is_missing_only_if_it_has_existed(host):
+    netns, kernel = host
+    for command, remedies in (
+        (":", []),
+        (RESOLVED_PAIR, []),
+        ("ip link del moresolved", ["meshctl dns host"]),
+    ):
+        netns.run("sh", "-ec", command)
+        netns.call(kernel.names.open)
+        assert [each.remedy for each in kernel.names.missing()] == remedies
+
+
+def test_the_ipv6_address_is_not_missed_while_ipv6_is_off(host):
+    netns, kernel = host
+    for off in (1, 0):
+        netns.run("sysctl", "-w", f"net.ipv6.conf.all.disable_ipv6={off}")
+        netns.call(kernel.names.open)
+        assert kernel.names.missing() == []
+    assert NAME_SERVERS[1] in netns.run("ip", "address").stdout

@@ -24,7 +24,7 @@ from meshd.core.plan.changes.ops import (
     PutRoute,
     SetFirewall,
 )
-from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.claims import ACCELERATION_PREFERENCE, ROUTE_PROTOCOL
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
 from meshd.model import text_ip
@@ -170,6 +170,7 @@ OTHERS = {
     "ip link del {vxlan}": [("link", VXLAN, True)],
     "ip link del {bridge}": [("link", BRIDGE, True)],
     "ip link del {veth}": [("link", host_end(0).name, True)],
+    "sysctl -w net.ipv4.conf.{bridge}.rp_filter=1": [("sysctl", BRIDGE, False)],
     "ip link set lo mtu 1400": [("link", "lo", False)],
     "ip addr add 192.0.2.77/32 dev lo": [("address", "lo", False)],
 }
@@ -193,6 +194,15 @@ def test_what_somebody_else_does_is_told(host, line):
     assert not any(event.mine for event in found)
 
 
+def test_the_deletion_of_the_filter_for_acceleration_is_told_on_any_device(host):
+    host.run("tc", "qdisc", "add", "dev", "lo", "clsact")
+    for preference, told in ((7, []), (ACCELERATION_PREFERENCE, [("firewall", "lo")])):
+        where = f"dev lo ingress pref {preference}".split()
+        host.run("tc", "filter", "add", *where, "bpf", "bytecode", "1,6 0 0 0")
+        found = observe(host, functools.partial(host.run, "tc", "filter", "delete", *where))
+        assert [(event.what, event.name) for event in found] == told
+
+
 def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(host):
     def is_up():
         (seen,) = host.json("ip", "-j", "link", "show", "dev", host_end(0).name)
@@ -208,6 +218,7 @@ def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(hos
 
 
 NOISE = [
+    "sysctl -w net.ipv4.conf.br9.rp_filter=1",
     "ip rule add priority 100 lookup 7",
     "ip neigh add 10.5.5.5 lladdr 02:00:00:00:00:77 dev x1 nud permanent",
     "bridge fdb add 02:00:00:00:00:78 dev x0 master static",

@@ -19,7 +19,7 @@ from meshd.core.plan.names import NAME_SERVERS
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, monitored
 from tests.support.lab_services import PUBLISHED, Site, set_br_netfilter
-from tests.support.sockets import ask, socket_in
+from tests.support.sockets import answers, resolves
 from tests.support.uplinks import sh
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -33,7 +33,6 @@ NETWORKS = {
 }
 STRICT = """nft 'table inet site { chain strict { type filter hook prerouting priority 10;
     meta l4proto ipv6-icmp accept; iifname "mo*" fib saddr . mark . iif oif missing drop; }; }'"""
-QUERY = b"id\x01\x00\x00\x01" + bytes(6) + b"\x03web\x00\x00\x01\x00\x01"
 # Each script runs once for each IP version, with $ip set to `ip -4` or `ip -6`.
 FAULTS = {
     "rules": "$ip rule flush; $ip rule add pref 32766 lookup main",
@@ -66,20 +65,6 @@ class Scene(NamedTuple):
         for name, flow in self.flows.items():
             wait_for(name, NOTICED_S, flow)
         self.host.wait_in_sync()
-
-
-def answers(ns, ip, port):
-    return isinstance(ask(ns, ip, port, seconds=1), tuple)
-
-
-def resolves(ns, server):
-    with socket_in(ns, server, "udp") as sock:
-        sock.settimeout(1)
-        sock.sendto(QUERY, (server, 53))
-        try:
-            return sock.recv(512).startswith(b"id")
-        except TimeoutError:
-            return False
 
 
 @pytest.fixture(scope="module")

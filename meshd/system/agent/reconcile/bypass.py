@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple, Protocol
 
 from meshd.core.plan.elements import Element
+from meshd.core.plan.objects import Finding
 from meshd.core.plan.part import Part
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.core.plan.view import View
@@ -23,7 +24,7 @@ class Written(NamedTuple):
 class Bypass(Protocol):
     """Follows the reconciler's writes in its thread, so a change is complete once ``settled`` returns.
 
-    The methods raise nothing.
+    Only ``missing`` raises an error.
     """
 
     def before_rules(self, changes: Sequence[tuple[Ruleset, Changes]]) -> None:
@@ -34,6 +35,9 @@ class Bypass(Protocol):
 
     def after_comparison(self, written: Written) -> None:
         """Compare everything, and repair the differences."""
+
+    def missing(self) -> list[Finding]:
+        """List the tc filters that another program has deleted. Raises KernelError."""
 
     def spare(self, port: str, *, spared: bool) -> None:
         """Leave a new bridge port without a qdisc, so that another program can add its own, or end that."""

@@ -342,7 +342,7 @@ class Reconciler:
             found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel(), foreign_fdb)
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._forwarding.add_findings, found)
-            await self.in_kernel_thread(self._writer.add_barrier_findings, found)
+            await self.in_kernel_thread(self._writer.add_filter_findings, found)
             await self.in_kernel_thread(self._writer.routes.add_findings, found)
             if scheduled == self._changes.scheduled:
                 return found

@@ -296,10 +296,10 @@ class KernelWriter:
         dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
         return self._cache.inspect(view, parts, dump)
 
-    def add_barrier_findings(self, found: Findings) -> None:
-        """Add the policy barrier's missing and stale tc filters to ``found``."""
+    def add_filter_findings(self, found: Findings) -> None:
+        """Add the missing and stale tc filters to ``found``."""
         missing, stale = self._barrier.findings(self._cache.have.links)
-        found["missing"] += missing
+        found["missing"] += missing + (self._bypass.missing() if self._bypass else [])
         found["stale"] += stale
 
     # --- before the daemon exits ----------------------------------------------------------------------------

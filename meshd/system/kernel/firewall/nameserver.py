@@ -4,14 +4,17 @@ Adds the server's addresses, and accept rules in other firewalls. Calls block; u
 meshd/features/dns/redirect.py redirects the queries to the server.
 """
 
-from collections.abc import Set
+import errno
+from collections.abc import Iterator, Set
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshd.core.plan.names import BRIDGE, NAME_SERVERS, is_ours
-from meshd.core.plan.objects import Addr
+from meshd.core.plan.changes.findings import WHY_ABSENT
+from meshd.core.plan.changes.kinds import ADDR, LINK, Named
+from meshd.core.plan.names import BRIDGE, NAME_SERVERS, RESOLVED, RESOLVED_PEER, is_ours
+from meshd.core.plan.objects import Addr, Finding
 from meshd.errors import KernelError
-from meshd.system.kernel.devices import linkdump
+from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.firewall import blockers, foreign
 from meshd.system.kernel.firewall.openings import Openings
 from meshd.system.kernel.netlink.netlink import Netlink
@@ -20,6 +23,10 @@ from meshd.system.kernel.rows import addresses
 LOOPBACK = {"lo": 1}
 """The name server's addresses are on lo, because a network manager would remove them from a NIC."""
 _ADDRESSES = [Addr("lo", ip.packed, ip.max_prefixlen) for ip in map(ip_address, NAME_SERVERS)]
+DEVICES = (*LOOPBACK, RESOLVED, RESOLVED_PEER)
+_NO_IPV6 = (errno.EACCES, errno.EOPNOTSUPP, errno.EAFNOSUPPORT)
+
+_Repair = tuple[Finding, list[bytes]]  # a missing object, and the netlink requests that restore it
 
 
 class OtherPort(NamedTuple):
@@ -36,11 +43,14 @@ class NameServerAccess:
         self._openings = openings
         self._link = link
         self._opened_at: foreign.Firewalls | None = None  # the other firewalls, if they accept the queries
+        self._unsupported: set[Finding] = set()  # the IPv6 address, if the host has turned IPv6 off
+        self._serves_resolved = False  # whether `meshctl dns host` has set up its veth pair
 
-    def open(self, *, opens: bool = True) -> None:
+    def open(self, *, opens: bool = True) -> list[Named]:
         """Make the name server reachable, and restore any of its addresses or rules that were removed.
 
-        If ``opens`` is true, accept rules may be added to other firewalls.
+        If ``opens`` is true, accept rules may be added to other firewalls. Returns the addresses and
+        devices that were repaired.
 
         Raises KernelError, also if another firewall would drop the queries.
         """
@@ -49,9 +59,43 @@ class NameServerAccess:
         except KernelError:
             self.clear()
             raise
-        if self._opened_at is not (firewalls := self._openings.firewalls()):
-            self._link.transact(addresses.put(_ADDRESSES, LOOPBACK))
-            self._opened_at = firewalls
+        repaired, self._unsupported = [], set()
+        for finding, requests in self._repairs():
+            for error in self._link.transact(requests):
+                if error is None and self._opened_at is not None:
+                    repaired.append((finding.object, finding.what))
+                elif error is not None and error.errno in _NO_IPV6:
+                    self._unsupported.add(finding)
+        self._opened_at = self._openings.firewalls()
+        return repaired
+
+    def missing(self) -> list[Finding]:
+        """List the addresses and devices that the open name server lacks. Raises KernelError."""
+        repairs = [] if self._opened_at is None else self._repairs()
+        return [finding for finding, _ in repairs if finding not in self._unsupported]
+
+    def _repairs(self) -> list[_Repair]:
+        of_lo, of_pair = [*self._address_repairs(_ADDRESSES, LOOPBACK["lo"])], [*self._pair_repairs()]
+        self._serves_resolved |= not of_pair
+        return of_lo + of_pair if self._serves_resolved else of_lo
+
+    def _pair_repairs(self) -> Iterator[_Repair]:
+        for name in (RESOLVED, RESOLVED_PEER):
+            if (device := linkdump.get(self._link, name)) is None:
+                # systemd-resolved forgets a deleted device's settings, and only root may set them again.
+                remedy = "meshctl dns host"
+                yield Finding(*LINK.named(name), f"{WHY_ABSENT}; `{remedy}` recreates it", remedy), []
+                return
+            if not device.up:
+                yield Finding(*LINK.named(name), "is down"), [linkwrite.change(b"", device.ifindex, up=True)]
+            if name == RESOLVED:
+                yield from self._address_repairs([Addr(name, _ADDRESSES[0].ip, 32)], device.ifindex)
+
+    def _address_repairs(self, wanted: list[Addr], index: int) -> Iterator[_Repair]:
+        dump = self._link.dump(addresses.dump_request(ifindex=index), settled=False)
+        present = {each.ip for each in addresses.parse(dump) if each.ifindex == index}
+        for addr in (each for each in wanted if each.ip not in present):
+            yield Finding(*ADDR.named(addr), WHY_ABSENT), addresses.put([addr], {addr.dev: index})
 
     def _open_firewalls(self, *, opens: bool) -> None:
         self._openings.ensure("input", wanted=opens)

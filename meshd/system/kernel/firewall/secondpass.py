@@ -10,9 +10,11 @@ from collections.abc import Iterable, Sequence, Set
 
 from meshd.core.plan import names
 from meshd.core.plan.barrier import Hook, Slot, match_mark
+from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.claims import SECOND_PASS_PREFERENCE
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.core.plan.marks import SECOND_PASS
+from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.model import NetworkId
 from meshd.system.kernel import failures
@@ -50,6 +52,18 @@ def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> 
     answers = link.transact(added)
     no_classifier = any(each and "classifier" in each.words for each in answers)
     _check("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
+
+
+def missing(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]:
+    """List the filters that the VXLAN devices of the ``wanted`` networks lack. Raises KernelError."""
+    devices = {name: index for name in map(names.vxlan, wanted) if (index := link.index_of(name))}
+    present = tcfilters.read(link, devices, SECOND_PASS_PREFERENCE)
+    return [
+        Finding("tc", f"filter dev {name} {hook} pref {SECOND_PASS_PREFERENCE} (narrow path)", WHY_ABSENT)
+        for name in sorted(devices)
+        for hook in _REDIRECT
+        if Slot(name, hook, 1) not in present
+    ]
 
 
 def _check(what: str, answers: Sequence[KernelError | None], option: Option) -> None:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.barrier import INSTRUCTION, PASS, Hook, Slot
-from meshd.core.plan.claims import BARRIER_PREFERENCE
+from meshd.core.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames
@@ -34,7 +34,8 @@ def deleted_from(kind: int, message: bytes) -> int:
     ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
     """
     _, index, handle, _, info = TCMSG.unpack_from(message)
-    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in (0, BARRIER_PREFERENCE)
+    preferences = (0, BARRIER_PREFERENCE, ACCELERATION_PREFERENCE)  # 0 stands for all
+    ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in preferences
     return int(index) if ours else 0
 
 
@@ -45,7 +46,9 @@ def qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
         yield index, parent, frames.text(attributes.get(TCA_KIND))
 
 
-def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
+def read(
+    link: Netlink, devices: Mapping[str, int], preference: int = BARRIER_PREFERENCE
+) -> dict[Slot, bytes]:
     """Return the programs of meshd's filters on ``devices``, which maps names to ifindexes.
 
     Raises KernelError.
@@ -54,7 +57,7 @@ def read(link: Netlink, devices: Mapping[str, int]) -> dict[Slot, bytes]:
     filters = {}
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            which = TCMSG.pack(0, index, 0, parent, _info(BARRIER_PREFERENCE))
+            which = TCMSG.pack(0, index, 0, parent, _info(preference))
             asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
             for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
                 program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)

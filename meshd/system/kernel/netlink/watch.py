@@ -41,14 +41,17 @@ NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; ho
 EVENT_GATHER_S = 0.02
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
-What = Literal["link", "carrier", "fdb", "neighbour", "address", "route", "firewall", "other firewall"]
+What = Literal[
+    "link", "carrier", "fdb", "neighbour", "address", "route", "sysctl", "firewall", "other firewall"
+]
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
 RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 8, 11, 19
-RTNLGRP_TC, NFNLGRP_NFTABLES = 4, 7
+RTNLGRP_TC, RTNLGRP_IPV4_NETCONF, NFNLGRP_NFTABLES = 4, 24, 7
+RTM_NEWNETCONF, NETCONFA_IFINDEX, NETCONFA_RP_FILTER = 80, 1, 3
 _GROUPS = (
     RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE,
-    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE, RTNLGRP_TC,
+    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE, RTNLGRP_TC, RTNLGRP_IPV4_NETCONF,
 )  # fmt: skip
 # The number of the attribute that names the table, which is the same in all nftables events:
 # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
@@ -212,11 +215,9 @@ class Watch:
             family, priority = rules.parse_event(chunk, start, end)
             matters = priority <= RULE_PRIORITY or family == socket.AF_INET6  # that may bypass WireGuard
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine) if matters else None
-        if kind in (tcfilters.RTM_DELQDISC, tcfilters.RTM_DELTFILTER):  # the policy barrier may be damaged
+        if kind in (tcfilters.RTM_DELQDISC, tcfilters.RTM_DELTFILTER):
             index = tcfilters.deleted_from(kind, chunk[start + frames.HEADER_BYTES : end])
-            return (
-                KernelEvent("firewall", index, self._name(index), True, mine) if index in self._ours else None
-            )
+            return KernelEvent("firewall", index, name, True, mine) if (name := self._name(index)) else None
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
             put = kind == addresses.RTM_NEWADDR
@@ -226,7 +227,15 @@ class Watch:
                 self._own_events.take_entry(note) or mine or (not put and self._own_events.is_deleting(name))
             )
             return KernelEvent("address", address.ifindex, name, not put, mine)
-        return None
+        return self._sysctl(chunk, start, end) if kind == RTM_NEWNETCONF else None
+
+    def _sysctl(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+        """Report a write to rp_filter. The other sysctls that meshd sets on its devices cause no event."""
+        attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
+        index = frames.number(attrs.pop(NETCONFA_IFINDEX, None))
+        is_set_by_us = index in self._ours and self._name(index).startswith((names.BRIDGE, names.SHIM))
+        changed = attrs.keys() == {NETCONFA_RP_FILTER}  # the event for a new device lists all settings
+        return KernelEvent("sysctl", index, self._name(index)) if is_set_by_us and changed else None
 
     def _route(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         protocol, index = hostroutes.parse_event(chunk, start, end)

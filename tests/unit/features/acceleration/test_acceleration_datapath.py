@@ -1,5 +1,7 @@
 """The programs stop when their maps may be wrong, and never encapsulate past an IPsec policy."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -72,6 +74,15 @@ def test_an_error_stops_the_programs_and_the_recovery_respects_a_new_ipsec_polic
     compare()
     assert (len(host.entries), host.leaked) == (2, False)
     assert path.report == datapath.Report(kernel_tunnel=datapath.IPSEC)
+
+
+def test_a_deleted_filter_is_missing_unless_its_device_is_gone_too(rig, monkeypatch):
+    host, path, _ = rig
+    devices = {host.index_of("eth0"): SimpleNamespace(name="eth0")}
+    monkeypatch.setattr(datapath.linkdump, "get", lambda _link, _name, index: devices.get(index))
+    assert [each.what for each in path.missing()] == ["filter dev eth0 ingress pref 65000 (acceleration)"]
+    monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=True, foreign=False))
+    assert path.missing() == []
 
 
 def test_a_hold_outlasts_a_comparison_that_has_not_seen_the_policy(rig):

@@ -14,6 +14,7 @@ from meshd.features.services import manage, routes
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import Rank
+from meshd.system.agent.reports import DevicesChanged
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
 from tests.support.applying import apply, export
 from tests.support.attaching import ask
@@ -368,3 +369,17 @@ def test_the_label_has_one_spelling():
     assert labelspec.text("web", declared.settings) == (
         "web 80:80/tcp publish=80:80/tcp lan-address=192.0.2.50 lan-address=2001:db8::50"
     )
+
+
+@pytest.mark.parametrize("connected", [True, False])
+async def test_a_deleted_address_is_missing_until_any_host_holds_it(world, autojump_clock, connected):
+    one = world.hosts[0]
+    await create(one)
+    assert (await holders(world), await one.hooks.missing()) == ([one], [])
+    one.kernel.lan_addresses.delete(IP, 2)
+    one.kernel.lan_addresses.connected = connected
+    one.hooks.on_event(DevicesChanged("eth0"))
+    assert await holders(world, 0.1) == []
+    assert [each.what for each in await one.hooks.missing()] == [f"{ADDRESS}/32"]
+    (holder,) = await holders(world)
+    assert (holder is one, await one.hooks.missing()) == (connected, [])
