@@ -7,7 +7,7 @@ from booted import BootedHost
 
 from meshctl.lab import wires
 
-PACKAGES = ("network-manager", "ifupdown", "bridge-utils", "netplan.io")
+PACKAGES = ("network-manager", "ifupdown", "bridge-utils", "netplan.io", "systemd-resolved")
 OTHER_LAN = "br1"  # in the LAN's namespace: where the hosts' second cards lead
 GATEWAYS = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 
