@@ -102,6 +102,8 @@ def _links(
         # because a deletion must use that name.
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
+        if seen.name.startswith(names.CONTAINER_DEVICE):
+            container_devices.note_created(seen.name)  # perhaps by the previous daemon
         if seen.kind == "vlan":
             # The reconciler leaves VLAN devices alone. An attach creates a VLAN device, and endpoints/lan.py
             # deletes the device when nothing uses it any more.

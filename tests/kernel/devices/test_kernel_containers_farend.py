@@ -56,7 +56,7 @@ def test_where_there_were_none_nobody_looks_until_one_is_made_or_deleted(here, d
     if deleted:
         assert (devices.delete(NAME), box.devices(), devices.found) == (None, {}, {})
     else:
-        devices.note_created()
+        devices.note_created(NAME)
         assert [len(devices.search()), len(devices.search())] == [1, 1]
 
 

@@ -172,6 +172,14 @@ def test_a_device_in_a_container_is_seen_from_outside_until_its_namespace_ends(h
     assert host.found() == wanted(1)
 
 
+def test_the_first_device_is_still_found_if_a_comparison_ran_before_it_moved(host):
+    host.make(0)
+    with host.ns.call(Namespace) as restarted:
+        assert host.found().links == restarted.own_links(MARK) == wanted(0).links
+        host.into_container(0, "192.0.2.20/24")
+        assert host.found().links == restarted.own_links(MARK) == wanted(0).links
+
+
 def test_a_device_in_a_container_is_deleted_from_outside_and_nothing_else_is(host):
     host.make(0)
     container = host.into_container(0, "192.0.2.20/24")

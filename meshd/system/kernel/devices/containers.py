@@ -31,23 +31,27 @@ class ContainerDevices:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._may_exist = True
+        self._on_host: set[str] = set()  # the devices that have yet to move into their containers
         # Where the latest search of the containers found each device: meshd's name for the device ->
         # (namespace id, ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
-    def note_created(self) -> None:
-        """Note that a macvlan or ipvlan was created, so that the next search of containers is not skipped."""
+    def note_created(self, name: str) -> None:
+        """Note a new macvlan or ipvlan on the host, so that the search after its move is not skipped."""
+        self._on_host.add(name)
         self._may_exist = True
 
     def search(self) -> list[LinkInfo]:
         """Search other namespaces for our endpoints' macvlan and ipvlan devices, and return those devices.
 
-        The search costs one request per namespace. It is skipped if the last search found nothing and no
-        device has been created since.
+        The search costs one request per namespace. It is skipped if the last search found nothing, not even
+        a device that had yet to move into its container, and no device has been created since.
         """
         self.found = {}
         if not self._may_exist:
             return []
+        # Read the host first, so that a device that moves meanwhile is seen in at least one place.
+        self._on_host = set(filter(self._netlink.index_of, self._on_host))
         container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
             there = nsids.devices(self._netlink, nsid)
@@ -57,7 +61,7 @@ class ContainerDevices:
                 if seen.nsid == own:
                     self.found[name] = (nsid, seen.ifindex)
                     container_devices.append(seen)
-        self._may_exist = bool(container_devices)
+        self._may_exist = bool(container_devices or self._on_host)
         return container_devices
 
     def delete(self, name: str) -> KernelError | None:

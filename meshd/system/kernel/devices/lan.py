@@ -147,7 +147,8 @@ class Lan:
         messages = [new, *(lanlinks.set_alias(name, alias, inet6=inet6) for inet6 in (False, True))]
         if up:
             messages.append(linkwrite.change(linkwrite.name_attribute(name), up=True))
-        self._container_devices.note_created()
+        if kind != "vlan":
+            self._container_devices.note_created(name)
         answers = self._netlink.transact(messages)
         if answers[2] is not None and answers[2].errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             answers[2] = None  # this kernel has no IPv6, so ignore its refusal of the IPv6 setting
