@@ -5,7 +5,7 @@ Afterwards the kernel has the same state as before, and traffic and names work.
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -178,7 +178,9 @@ def test_maintenance_of_the_network_manager_breaks_nothing(lan: BootedLan, name:
     def works(when: str) -> None:
         for what, flow in flows.items():
             wait_for(f"{what}, {when}", flow, NOTICED_S)
-        wait_in_sync(host)
+        with suppress(AssertionError):
+            wait_in_sync(host)
+        host.sh("meshctl diff")  # fails with the differences
 
     with ExitStack() as stack:
         flows = use_features(lan, stack)

@@ -28,7 +28,9 @@ def findings(root: Path = Path("/")) -> Iterator[Finding]:
     if lexists(root / "run/dhcpcd/pid") and _dhcpcd_takes_devices(_read(root / DHCPCD_FILE)):
         edit = shell.command("sed", "-i", f"1i denyinterfaces {_PATTERN}", f"/{DHCPCD_FILE}")
         flush = f"ip address flush to 169.254.0.0/16 noprefixroute label '{_PATTERN}'"
-        yield Finding(CHECK, WARN, f"dhcpcd {_PROBLEM}", f"{edit} && systemctl restart dhcpcd && {flush}")
+        # dhcpcd leaves its addresses behind, and has erased meshd's settings in systemd-resolved.
+        remedy = f"{edit} && systemctl restart dhcpcd && {flush} && meshctl dns host"
+        yield Finding(CHECK, WARN, f"dhcpcd {_PROBLEM}", remedy)
     if lexists(root / "run/systemd/units/invocation:connman.service"):
         *_, value = (
             CONNMAN_DEFAULT,
