@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
-from meshctl.lab import daemon, docker, wireguard, wires
+from meshctl.lab import daemon, docker, privileges, wireguard, wires
 from meshctl.lab.files import ROOT
 from meshctl.lab.homes import Home
 from meshctl.lab.homes import make as make_home
@@ -62,9 +62,7 @@ class Lab:
         ``bare``, no cluster is formed. The hosts of ``homes`` are behind NAT. Raises Failed if a lab is
         already up in ``directory``, or if a step fails.
         """
-        if os.geteuid() != 0:
-            what = "a lab needs root: it creates network namespaces; nothing was created"
-            raise Failed(what, "sudo meshctl lab up")
+        privileges.check("meshctl lab up")
         if not 1 <= hosts <= HOSTS_MAX:
             raise Failed(f"a lab has 1 to {HOSTS_MAX} hosts, not {hosts}; nothing was created")
         if (directory / "lab.json").exists():

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from meshctl.errors import CommandError, Failed
-from meshctl.lab import tcp, wires
+from meshctl.lab import privileges, tcp, wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 from meshctl.lab.files import ROOT
@@ -390,6 +390,11 @@ def _showing_tracebacks(story: Narrator, lab: Lab) -> Iterator[None]:
 
 def main() -> int:
     """Run the demo and return the exit status."""
+    try:
+        privileges.check("make demo")
+    except Failed as error:
+        sys.stderr.write(f"error: {error.what}\nhint: {error.hint}\n")
+        return 1
     story = Narrator()
     began = time.monotonic()
     try:
