@@ -101,6 +101,7 @@ class BootedHost:
         self.console = scratch / self.name / "console.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._init = 0
+        self._shared: list[Path] = []
         upper, work = scratch / self.name / "upper", scratch / self.name / "work"
         for folder in (self.root, upper, work):
             folder.mkdir(parents=True)
@@ -130,6 +131,7 @@ class BootedHost:
             "--capability=all", "--private-users=no", "--resolv-conf=off", "--link-journal=no", "--console=pipe",
             "--system-call-filter=@keyring bpf fanotify_init fanotify_mark",
             "--drop-capability=CAP_SYS_TIME",  # see argv
+            *(f"--bind-ro={folder}" for folder in self._shared),
         ]  # fmt: skip
         with self.console.open("ab") as console:
             self._process = subprocess.Popen(
@@ -200,6 +202,11 @@ class BootedHost:
         mount_point.mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "--bind", disk, mount_point], check=True)
 
+    def use_runc(self, prefix: Path) -> None:
+        """Before the first boot, put the runc of ``prefix`` first on PATH. It finds its libraries by their full paths."""
+        self._shared.append(prefix)
+        (self.root / "usr/local/sbin/runc").symlink_to(prefix / "bin/runc")
+
     def power_off(self) -> None:
         """Shut down in order, as ``poweroff`` does."""
         self._stop(POWER_OFF)
@@ -269,9 +276,10 @@ class BootedLan:
         self.scratch = Path(tempfile.mkdtemp(prefix=f"{self.id}-"))
         self.hosts: list[BootedHost] = []
         try:
-            layers = [base(*more)]
+            layers, runc = [base(*more)], None
             if "docker.io" in more and (version := docker or dockers.default()) != dockers.VERSIONS[0]:
                 layers.insert(0, dockers.unpacked(version))
+                runc = dockers.runc_prefix(version)
             wires.make_lan(self.id, 0)
             for home in homes:
                 make_home(self.id, home, wires.UNDERLAY_MTU)
@@ -283,6 +291,8 @@ class BootedLan:
                     wires.make_host(self.id, number)
                 wires.set_sysctls(self.hosts[-1].ns, NOT_FORWARDING)
             for host in self.hosts:
+                if runc:
+                    host.use_runc(runc)
                 prepare(host)
                 host.boot()
         except BaseException:

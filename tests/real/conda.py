@@ -1,4 +1,4 @@
-"""Installs test programs that Debian lacks (Kubernetes, podman 5, Nomad) from conda-forge."""
+"""Installs test programs that Debian lacks (Kubernetes, podman 5, Nomad, a newer runc) from conda-forge."""
 
 import hashlib
 import shutil

@@ -546,7 +546,7 @@ def test_what_cannot_be_is_told_in_a_sentence(engines: list[Engine], new_network
 def test_a_container_finds_others_on_all_its_networks_by_the_resolver_that_it_is_told_of(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
-    """Docker 28 and later, which cannot run here, asks the host's resolvers from the host, and from the container only those
+    """Docker 28 and later asks the host's resolvers from the host, and from the container only those
     that --dns or daemon.json name (its changelog, 28.0.0). So that way is tried, which all versions have in common."""
     blue, den, cave = new_network(), new_network("--internal"), new_network("--internal", "--ipv6")
     one, two, _ = engines

@@ -11,6 +11,7 @@ from realdocker import Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.support import dockers
 from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
@@ -141,8 +142,10 @@ def test_a_compose_project_keeps_its_addresses_through_every_kind_of_update(engi
                 stranger.result()
             assert project.addresses() == before, commands
         engine.stop()
-        restore = 'cd "$0"/data; for d in containers overlay2; do cp -a $d new; rm -r $d; mv new $d; done'
-        assert engine.inside("sh", "-ec", restore, str(engine.dir)) == 0
+        # The containerd image store, which is the default from Docker 29 on, has no folder overlay2.
+        layers = "overlay2" if (engine.dir / "data/overlay2").exists() else "rootfs"
+        restore = 'cd "$0"/data; for d; do cp -a $d new; rm -r $d; mv new $d; done'
+        assert engine.inside("sh", "-ec", restore, str(engine.dir), "containers", layers) == 0
         engine.start()
         assert project.addresses() == before, "Docker's files were restored from a backup"
         engine.host.kill()
@@ -190,6 +193,9 @@ def test_stopped_containers_can_be_archived_and_started_even_if_the_helper_hangs
         (helper,) = helpers
         helper.send_signal(signal.SIGSTOP)
         assert archive() == 0
+        if dockers.reported(engine.version) >= 29:  # the helper watches no files, so it blocks no reader
+            assert helper.poll() is None
+            helper.kill()
         assert helper.wait(60) == -signal.SIGKILL
         wait_for("a new helper", 60, lambda: len(helpers) > 1)
         engine.well("start", *NAMES)

@@ -1,7 +1,7 @@
 """The versions of Docker that the tests run, and how one is installed on a test host.
 
 Version 20 is Debian 12's 20.10. Versions 26 and 28 come from newer releases, each with its own client, containerd
-and Compose. They use this machine's runc, because theirs need a newer C library.
+and Compose. Their runc needs a newer C library, so 26 uses this machine's, and 28 conda-forge's.
 Debian testing keeps no old packages, so 28 stands for the version that it has now: 28 or a later one.
 """
 
@@ -16,6 +16,7 @@ from pathlib import Path
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
+from tests.real import conda
 from tests.support import debian
 from tests.support.crashes import daemons
 
@@ -57,6 +58,14 @@ def unpacked(version: int) -> Path:
     return debian.unpack(RELEASES[version], *PACKAGES)
 
 
+def runc_prefix(version: int) -> Path | None:
+    """Return the folder with a version's own bin/runc and its libraries, or None if Debian 12's runc will do.
+
+    From 29.5 on, Docker gives each container a time namespace, which Debian 12's runc refuses.
+    """
+    return conda.install("runc", "runc=1.4") if version >= 28 else None
+
+
 @cache
 def programs(version: int) -> dict[str, Path]:
     """Return the paths of a version's programs by name. The first call for a version may download it."""
@@ -68,7 +77,9 @@ def programs(version: int) -> dict[str, Path]:
         usable = sorted({installed(), *(each for each in VERSIONS if each > installed())})
         raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
     folders = [root / folder for folder in (PLUGINS, "usr/sbin", "usr/bin")]
-    return {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
+    found = {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
+    prefix = runc_prefix(version) if version != installed() else None
+    return found | {"runc": prefix / "bin/runc" if prefix else Path("/usr/bin/runc").resolve()}
 
 
 def reported(version: int) -> int:
