@@ -1,4 +1,4 @@
-# `make help` lists the targets. `make demo` and `make test` need only a Debian machine and root.
+# `make help` lists the targets. They need only a Debian machine. CONTRIBUTING.md says which of them need root.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -7,8 +7,15 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 
 BIN := .venv/bin
 export PATH := $(PATH):/usr/sbin:/sbin
-export MAKECMDGOALS
 unexport PYTHONDONTWRITEBYTECODE  # Python's container images set it, and recompiling takes a third of the test time
+
+# An ordinary user cannot write to the caches that a run as root has left, and so gets separate ones.
+ifneq ($(shell id -u),0)
+USER_CACHE := $(shell if [ -w . ]; then echo "$$PWD/.user_cache"; else mktemp -d; fi)
+export RUFF_CACHE_DIR := $(USER_CACHE)/ruff
+export MYPY_CACHE_DIR := $(USER_CACHE)/mypy
+export HYPOTHESIS_STORAGE_DIRECTORY := $(USER_CACHE)/hypothesis
+endif
 
 # The installation directory for `make install`.
 PREFIX ?= /opt/meshd
@@ -26,7 +33,7 @@ REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platf
 SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 
 .PHONY: $(REAL_PARTS) $(SETUPS)
-.PHONY: help setup demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb install clean
+.PHONY: help setup privileges demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb install clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
@@ -37,6 +44,11 @@ setup:  ## install missing Debian packages, and create .venv with meshd and mesh
 $(SETUPS): setup-%:
 	@.ci/setup $*
 
+# These targets would prove nothing if they skipped the tests that need privileges.
+test-main test-platforms test-real $(REAL_PARTS) offered bench soak mutants: privileges
+privileges: setup
+	@$(BIN)/python -m tests.privileges make $(MAKECMDGOALS)
+
 demo: setup  ## run a three-host cluster on this machine and explain each step
 	@$(BIN)/python -m meshctl.lab.demo
 
@@ -44,7 +56,7 @@ quick: setup-test  ## run the unit tests, except property tests and tests marked
 	@$(PYTEST) --workers=2 -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
 # Eight workers keep two cores busy, because lab tests often wait.
-test: setup-test  ## run the test suite, without the long tests
+test: setup-test  ## run the test suite, without the long tests; skips those that need a missing privilege
 	@$(PYTEST) --workers=8 $(ARGS)
 
 test-main: setup-test-main  ## run CI's tests with real counterparts: Docker 28, Kubernetes, the upgrade, Debian 13, Linux 6.1
@@ -78,15 +90,17 @@ check: setup  ## check formatting, lint, types, import rules and interface compa
 	@$(BIN)/ruff format --check --quiet .
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
-	@$(BIN)/lint-imports --no-logo
+	@$(BIN)/lint-imports --no-logo --no-cache
 	@if grep -rnE --include='*.py' '^\s*(from|import) (.*[ .])?test_' tests; then \
 	  echo "These lines import a test module. Move the shared code to tests/support/."; exit 1; fi
 	@$(BIN)/python -m tests.offered
 	@$(BIN)/python -m tests.reference
 
 docs: setup  ## build the manual as a site in build/site; fails on a broken link or a page that the navigation lacks
-	@rm -rf build/site build/doctrees
-	@$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site --doctree-dir build/doctrees . build/site
+	@{ rm -rf build/site build/doctrees && mkdir -p build/site; } 2>/dev/null || \
+	  { printf 'error: you may not write to build/\nhint: sudo make docs\n' >&2; exit 1; }
+	@trap '.ci/hand-over build' EXIT; \
+	  $(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site --doctree-dir build/doctrees . build/site
 	@echo "open build/site/index.html, or serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 reference: setup  ## regenerate the manual's reference pages from the code
@@ -119,5 +133,5 @@ install:  ## install on this host, with the systemd unit and its settings; accep
 	@systemd/install
 
 clean:  ## remove .venv, caches and build output
-	@rm -rf .venv .hypothesis .mypy_cache .ruff_cache .import_linter_cache .pytest_cache dist build
+	@rm -rf .venv .hypothesis .mypy_cache .ruff_cache .import_linter_cache .user_cache .pytest_cache dist build
 	@find meshd cli tests -name __pycache__ -prune -exec rm -rf {} +

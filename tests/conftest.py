@@ -1,4 +1,4 @@
-"""What all tests share: marks by folder, seeds of simulations, hypothesis profiles, what needs root."""
+"""What all tests share: marks by folder, seeds of simulations, hypothesis profiles."""
 
 import gc
 import os
@@ -16,7 +16,7 @@ from meshctl.setup import private_paths
 from meshd.system.agent.worker import Worker
 from tests.platforms import marker
 
-pytest_plugins = ["tests.progress", "tests.retries", "tests.skips", "tests.workers"]
+pytest_plugins = ["tests.privileges", "tests.progress", "tests.retries", "tests.skips", "tests.workers"]
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
@@ -25,8 +25,8 @@ SOAK_EXAMPLES = 2000
 
 collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
 
-ROOT_FOLDERS = {"lab": "lab", "kernel": "kernel", "real": "real"}
-"""Folder of tests that need root -> their mark."""
+FOLDER_MARKS = {"kernel": ["kernel"], "lab": ["lab", "namespaces"], "real": ["real", "namespaces", "long"]}
+"""Many kernel tests need no privileges. The others are skipped by the fixtures that create their namespaces."""
 
 # No deadline: a busy machine is no failure. The same examples every run: a red test stays red.
 settings.register_profile(
@@ -81,12 +81,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     here = Path(__file__).parent
     for item in items:
         folder = item.path.relative_to(here).parts[0]
-        if folder in ROOT_FOLDERS:
-            item.add_marker(ROOT_FOLDERS[folder])
-            if os.geteuid() != 0:
-                item.add_marker(pytest.mark.skip(reason="needs root: it makes network namespaces"))
-        if folder == "real":
-            item.add_marker("long")
+        for mark in FOLDER_MARKS.get(folder, ()):
+            item.add_marker(mark)
+        if any(mark.args for mark in item.iter_markers("guest")):  # link types are probed in a namespace
+            item.add_marker("namespaces")
     if not (REAL or SOAK):  # minutes each, or packages that `make test` does not install
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
         items[:] = [item for item in items if not item.get_closest_marker("long")]

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.kernel.onehost import Site
+from tests.privileges import require_namespaces
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000
@@ -58,6 +59,7 @@ class Netns:
     """
 
     def __init__(self):
+        require_namespaces()
         self.name = "mt-" + secrets.token_hex(4)
         self._path = namespace_folder() / self.name
         self._path.touch(0, exist_ok=False)
@@ -119,8 +121,7 @@ class Netns:
 @pytest.fixture
 def make_netns():
     """Return a function that makes namespaces."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
+    require_namespaces()
     for program in ("ip", "bridge"):
         if shutil.which(program) is None:
             pytest.skip(f"needs {program} (iproute2)")

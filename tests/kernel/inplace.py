@@ -14,6 +14,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames, netlink
+from tests.privileges import require_namespaces
 
 CLONE_NEWNET = 0x40000000
 NEWLINK, DELLINK, GETLINK, NEWADDR, DELADDR, GETADDR = 16, 17, 18, 20, 21, 22
@@ -160,8 +161,7 @@ def nic(name, index, more=""):
 
 @pytest.fixture
 def here():
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
+    require_namespaces()
     with contextlib.ExitStack() as stack:
         place = Place(stack)
         with place.entered():

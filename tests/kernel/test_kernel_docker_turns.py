@@ -9,6 +9,7 @@ import trio
 
 from meshd.runtimes.docker import opens, starts, turns
 from meshd.runtimes.docker.opens import OpenWatch
+from tests.privileges import require_namespaces
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET
 
@@ -66,6 +67,7 @@ def data(request, tmp_path):
         with contextlib.ExitStack() as stack:
             OpenWatch(data.installation, stack)
     except OSError as error:
+        require_namespaces()  # a missing privilege is the better explanation
         pytest.skip(f"needs fanotify's permission events: {error}")
     return data
 

@@ -12,6 +12,7 @@ import pytest
 from meshctl.client import Client
 from meshctl.commands.attach import in_namespace, remove_endpoint
 from meshctl.errors import CommandError
+from meshctl.lab import privileges
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 from meshctl.lab.host import Host
@@ -59,7 +60,7 @@ def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, objec
     normally &= os.environ.get("MESHD_RECORD") != "1"  # only a forked daemon records its traces
     normally |= any(item.get_closest_marker("alone") for item in session.items)  # they measure memory
     needed = any(item.get_closest_marker("lab") for item in session.items)
-    needed &= not session.config.option.collectonly
+    needed &= not session.config.option.collectonly and not privileges.missing()
     with forked.programs() if needed and not normally else nullcontext():
         return (yield)
 

@@ -197,6 +197,7 @@ def test_docker_is_answered_while_the_daemon_does_not_start() -> None:
         assert json.loads(answer.read()) == {"Err": "meshd does not run on this host: journalctl -u meshd"}
 
 
+@pytest.mark.root
 def test_a_wrong_line_of_another_package_does_not_keep_the_daemon_down(tmp_path: Path) -> None:
     (said,) = re.findall(r"(?m)^ExecStartPre=[+-]*(.*tmpfiles.*)", UNIT.read_text())
     tmpfiles, etc = tmp_path / "usr/lib/tmpfiles.d", tmp_path / "etc"
@@ -326,5 +327,7 @@ def test_every_sysctl_exists_in_this_kernel(name: str) -> None:
         key, equals, value = line.partition(" = ")
         if equals and not line.startswith("#"):
             for_any_device = re.sub(r"[^.]*\[[^.]*", "default", key)
-            assert Path("/proc/sys", for_any_device.replace(".", "/")).exists(), key
+            path = Path("/proc/sys", for_any_device.replace(".", "/"))
+            # A container has no neigh/default, which exists only in the machine's first network namespace.
+            assert path.exists() or (".neigh.default." in key and not path.parent.exists()), key
             assert value.isdigit()

@@ -2,7 +2,6 @@
 
 A whole installation is in tests/real/test_real_systemd_pip.py."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: the script checks for it")
+pytestmark = pytest.mark.root
 
 
 def refusal(tmp_path, python):

@@ -28,6 +28,7 @@ from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.kernel.onehost import MARK, NETWORK, VNI, WAIT_S, end, ip
+from tests.privileges import require_namespaces
 
 VXLAN_PORT, MTU, NIC = 4789, 1430, "nic"
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -59,6 +60,7 @@ def load():
     try:
         return Maps(loader.load())
     except Unsupported as error:
+        require_namespaces()  # a missing privilege is the better explanation
         if "refused" in error.what or os.environ.get("MESHD_PLATFORM", "")[:1].isdigit():
             raise
         pytest.skip(error.what)

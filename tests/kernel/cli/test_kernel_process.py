@@ -39,6 +39,7 @@ def nothing_left():
     assert held() <= before
 
 
+@pytest.mark.namespaces
 def test_a_child_that_is_abandoned_runs_nothing(nothing_left, tmp_path):
     child = Child(["touch", str(tmp_path / "ran")])
     assert os.readlink(child.namespace) != os.readlink("/proc/self/ns/net")
@@ -94,6 +95,7 @@ def test_the_thread_inside_a_namespace_takes_no_signal(netns):
         assert namespaces.inside(there.fd, there.path, blocked) >= {signal.SIGTERM, signal.SIGCHLD}
 
 
+@pytest.mark.namespaces
 def test_every_user_reads_the_commands_resolv_conf_and_a_host_with_shared_mounts_keeps_its_own(
     monkeypatch, tmp_path
 ):

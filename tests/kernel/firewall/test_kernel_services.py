@@ -37,6 +37,7 @@ from meshd.system.kernel.firewall import nflog
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.namespace import Namespace
 from tests.lab.labtools import long_except
+from tests.privileges import require_namespaces
 from tests.support import nfts, sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
 from tests.support.routing import keeper_of, write_limits, write_routes, write_tunnel_mtus
@@ -122,6 +123,7 @@ def test_a_published_service_answers_on_every_host_with_a_newer_nft(monkeypatch,
 @contextmanager
 def two_hosts(kind):
     """Yield hosts with a service. Its backend is on the first, and a caller on the second."""
+    require_namespaces()
     lab, (first, second) = wires.new_id(), HOSTS
     driver = "bridge" if kind == "bridge" else "overlay"
     network = Network("blue", driver, SUBNETS, vni=7, mtu=1450, internal=kind == "internal")

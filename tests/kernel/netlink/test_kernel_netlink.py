@@ -154,6 +154,7 @@ def test_the_kernels_dump_errors_are_errors_in_its_words(link):
     assert linkdump.read(link)
 
 
+@pytest.mark.namespaces
 def test_a_receive_buffer_may_exceed_what_the_kernel_gives_by_default():
     wanted = 2 * int(Path("/proc/sys/net/core/rmem_max").read_text())
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

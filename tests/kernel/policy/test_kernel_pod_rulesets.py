@@ -13,6 +13,7 @@ from meshd.runtimes.kubernetes.tables import Interface, PodTables
 
 
 @pytest.mark.guest
+@pytest.mark.namespaces
 def test_the_tables_load_with_their_elements_and_again_from_their_listing():
     ips, tables, rules = (bytes([10, 0, 0, 2]), b"\xfd" + bytes(14) + b"\2"), PodTables(), Rules()
     ports = Port("SCTP", 200, 1100), Port("UDP")

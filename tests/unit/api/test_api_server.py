@@ -75,7 +75,7 @@ async def test_a_second_daemon_leaves_the_first_ones_socket_alone(tmp_path):
         await api.stop()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
+@pytest.mark.root
 async def test_a_folder_of_dockers_that_is_roots_alone_is_told_of_and_ends_nothing(tmp_path):
     """dockerd makes /run/docker so, where systemd has not been there before with the socket."""
     told = []

@@ -259,7 +259,7 @@ def test_a_del_without_a_daemon_is_left_for_it_whole_and_only_for_it(run, tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: a file is given away")
+@pytest.mark.root
 def test_what_is_left_belongs_to_the_folders_owner(run, tmp_path):
     folder = tmp_path / "run" / QUEUE
     folder.mkdir(parents=True)

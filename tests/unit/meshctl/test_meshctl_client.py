@@ -199,7 +199,7 @@ def test_the_option_beats_the_environment(daemon, meshctl, tmp_path):
     assert result.exit_code == 0
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
+@pytest.mark.root
 def test_a_socket_that_the_caller_may_not_use_names_the_group(daemon, meshctl):
     daemon.path.chmod(0o600)
     os.seteuid(65534)

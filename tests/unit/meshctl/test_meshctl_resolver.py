@@ -37,6 +37,7 @@ def test_where_no_server_answers_everywhere_the_daemons_own_is_asked():
 
 
 @pytest.mark.slow
+@pytest.mark.namespaces
 def test_the_command_alone_reads_the_other_file():
     script = (
         "import sys; from meshctl.namespaces.process import Child, signals_held\n"

@@ -1,8 +1,6 @@
 """The firewall's text and elements. What its rules do to packets is tested on the real kernel (tests/kernel, tests/lab)."""
 
-import os
 import re
-import shutil
 import subprocess
 
 import msgspec
@@ -14,11 +12,6 @@ from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.core.plan.desired import desired
 from meshd.model import Network, Subnet
 from tests.plan_world import BLUE, BRIDGE, HOSTS, LAN, A, B, blue_on_two_hosts, facts, id_of, ip4
-
-needs_nft = pytest.mark.skipif(
-    shutil.which("nft") is None or shutil.which("unshare") is None or os.geteuid() != 0,
-    reason="needs nft, unshare and root",
-)
 
 
 def table(gossip=7947, vxlan=4789):
@@ -210,7 +203,7 @@ def everything():
     return desired(world.view()).elements
 
 
-@needs_nft
+@pytest.mark.namespaces
 def test_nft_accepts_the_tables_and_accepts_them_again_over_themselves():
     text = firewall.script(table(), everything())
     replace = "".join(f"table {f} meshd\ndelete table {f} meshd\n" for f in ("inet", "bridge")) + text
@@ -226,7 +219,7 @@ def test_nft_accepts_the_tables_and_accepts_them_again_over_themselves():
         assert listed in twice.stderr
 
 
-@needs_nft
+@pytest.mark.namespaces
 def test_nft_lists_the_rules_as_they_were_written():
     if " v1.0.6 " not in in_a_namespace("nft --version", stdin="").stdout:
         pytest.skip("needs nft 1.0.6: later versions word the same rules differently")

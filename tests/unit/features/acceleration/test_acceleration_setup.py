@@ -65,7 +65,7 @@ async def test_a_daemon_without_a_helper_says_how_to_start_one(tmp_path_factory,
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.root
 def test_the_helper_loads_nothing_while_the_setting_is_off(tmp_path):
     (tmp_path / "meshd.toml").touch()
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)

@@ -81,7 +81,7 @@ def test_a_logger_in_use_follows_level_and_format(unconfigured, capfd):
     assert len(lines()) == 1
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
+@pytest.mark.root
 def test_a_keyring_in_a_folder_that_is_closed_to_the_daemon_is_none(tmp_path):
     tmp_path.chmod(0o700)
     os.seteuid(65534)

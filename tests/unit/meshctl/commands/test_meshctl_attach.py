@@ -16,12 +16,10 @@ import pytest
 from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.namespaces import netns
+from tests.privileges import require_namespaces
 from tests.support.steps import steps_answer
 
-pytestmark = [
-    pytest.mark.kernel,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it creates network namespaces"),
-]
+pytestmark = pytest.mark.kernel
 
 MAC = "02:11:22:33:44:55"
 ENDPOINT = "ab" * 16
@@ -38,6 +36,7 @@ class Site:
     """A namespace, and a veth pair still in this one, as the daemon leaves it."""
 
     def __init__(self) -> None:
+        require_namespaces()
         suffix = secrets.token_hex(4)
         self.netns, self.host_end, self.link = f"t{suffix}", f"mh{suffix}", f"mp{suffix}"
         ip("netns", "add", self.netns)
@@ -161,6 +160,7 @@ def test_a_daemon_that_knows_other_process_ids_is_given_none(daemon, meshctl, pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seen", [True, False])
+@pytest.mark.namespaces
 def test_process_ids_are_the_daemons_where_both_are_in_one_pid_namespace(daemon, seen):
     command = [
         sys.executable,

@@ -17,13 +17,13 @@ import pytest
 from meshctl.commands import attach
 from meshctl.namespaces import resolver
 from meshctl.namespaces.process import Child
+from tests.privileges import require_namespaces
 from tests.support.steps import steps_answer
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.kernel,
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it creates network namespaces"),
 ]
 
 CLI = Path(__file__).parents[4] / "cli"
@@ -38,6 +38,7 @@ class Runner:
     """Starts `meshctl run` as a process; answers its attach with a fresh veth pair."""
 
     def __init__(self, daemon: Any) -> None:
+        require_namespaces()
         suffix = secrets.token_hex(4)
         self.daemon, self.host_end, self.link = daemon, f"mh{suffix}", f"mp{suffix}"
         daemon.answers["POST /v1/endpoints"] = self.attach
@@ -255,6 +256,7 @@ def test_a_refused_attach_runs_nothing(runner, meshctl, tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.namespaces
 def test_without_a_daemon_it_is_status_3_and_nothing_runs(meshctl, tmp_path):
     assert meshctl("run", "--", "touch", str(tmp_path / "ran")).exit_code == 3
     assert not (tmp_path / "ran").exists()
@@ -366,6 +368,7 @@ def unplumbed(daemon, monkeypatch):
         os.waitpid(int(daemon.requests[0].body["netns"]["path"].split("/")[2]), os.WNOHANG)
 
 
+@pytest.mark.namespaces
 def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, meshctl, monkeypatch):
     def run(child, resolv_conf, _before_stop):
         print(resolv_conf.splitlines()[0], signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()))
@@ -377,12 +380,14 @@ def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, mesh
     assert (result.exit_code, result.output, daemon.asked()) == (7, "nameserver 169.254.53.53 True\n", ASKED)
 
 
+@pytest.mark.namespaces
 def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, daemon, meshctl, monkeypatch):
     monkeypatch.setattr(resolver, "container_resolv_conf", lambda _: signal.raise_signal(signal.SIGTERM))
     assert (meshctl("run", "blue", "true").exit_code, daemon.asked()) == (143, ASKED)
 
 
 @pytest.mark.parametrize(("network", "shared"), [("host", True), ("none", False)])
+@pytest.mark.namespaces
 def test_without_an_endpoint_the_command_keeps_the_hosts_resolv_conf(meshctl, monkeypatch, network, shared):
     def run(child, resolv_conf, _before_stop):
         print(resolv_conf, os.path.samefile(child.namespace, "/proc/self/ns/net"))

@@ -14,7 +14,7 @@ from meshd.system.storage import founding
 from meshd.system.storage.founding import Founding
 
 KEY = new_key(bytes(34))
-TOKEN = encode(Token(("192.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
+TOKEN = encode(Token(("127.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
 ME = {"name": "host2", "state": "alive", "self": True}
 
 
@@ -101,7 +101,7 @@ def test_other_flags_are_refused_and_the_difference_is_named(meshctl, etc, comma
 
 
 def test_a_host_of_another_cluster_joins_none_and_founds_none(meshctl, etc):
-    other = encode(Token(("192.0.2.9:7947",), new_key(bytes(range(34)))))
+    other = encode(Token(("127.0.2.9:7947",), new_key(bytes(range(34)))))
     assert meshctl("join", TOKEN, "--config-dir", str(etc)).exit_code == 0
     for command in (["join", other], ["init", "--bind", "127.0.0.1"]):
         result = meshctl(*command, "--config-dir", str(etc))
@@ -175,7 +175,7 @@ def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_i
 def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_configuration(meshctl, etc):
     meshctl("join", TOKEN, "--config-dir", str(etc))
     before, secret = written(etc), cluster_secret(parse_keyring(KEY, "").primary).hex()
-    later = Token(("192.0.2.9:7947",), new_key(b"l" * 34), (), "6f" * 32, secret, ("66" * 32,))
+    later = Token(("127.0.2.9:7947",), new_key(b"l" * 34), (), "6f" * 32, secret, ("66" * 32,))
     assert meshctl("join", encode(later._replace(secret="00" * 32)), "--config-dir", str(etc)).exit_code == 1
     assert written(etc) == before, "a token of another cluster changes nothing"
     assert meshctl("join", encode(later), "--config-dir", str(etc)).exit_code == 0
@@ -183,12 +183,12 @@ def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_conf
     assert founding.read(etc / "keyring") == Founding(
         later.operator, secret, later.former, later.seeds, later.seeds
     )
-    assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("192.0.2.9", 7947)])
+    assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("127.0.2.9", 7947)])
 
 
-MOVED = Token(("192.0.2.9:7947",), KEY)
-SERVER = {"name": "host1", "address": "192.0.2.1", "port": 7947, "state": "failed", "self": False}
-BACK = {**SERVER, "address": "192.0.2.9", "state": "alive", "last_seen_s": 0.0}
+MOVED = Token(("127.0.2.9:7947",), KEY)
+SERVER = {"name": "host1", "address": "127.0.2.1", "port": 7947, "state": "failed", "self": False}
+BACK = {**SERVER, "address": "127.0.2.9", "state": "alive", "last_seen_s": 0.0}
 
 
 def runs(daemon, before, after=None):
@@ -216,7 +216,7 @@ def test_a_token_with_a_known_key_adds_its_addresses_and_changes_nothing_else(
     runs(request.getfixturevalue("daemon"), known, [BACK])
     result = meshctl("join", token, "--config-dir", str(etc))
     assert (result.exit_code, result.stdout) == (0, "meshd runs\njoined: this host sees host1\n")
-    assert result.stderr.endswith("already in that cluster; meshd now also tries 192.0.2.9:7947\n")
+    assert result.stderr.endswith("already in that cluster; meshd now also tries 127.0.2.9:7947\n")
     assert founding.read(etc / "keyring") == Founding(told.operator, extra_seeds=MOVED.seeds)
     assert all(written(etc)[name] == before[name] for name in ("keyring", "meshd.toml"))
     assert read_token(etc / "keyring") is None, "the keyring file's key may be outdated, and is not presented"
@@ -230,7 +230,7 @@ def test_added_addresses_outlast_earlier_tokens_and_a_new_key(meshctl, etc):
         result = meshctl("join", token, "--config-dir", str(etc))
         assert (result.exit_code, result.stderr) == (0, "note: this host is already in that cluster\n")
         assert written(etc) == before
-    later = Token(("192.0.2.8:7947",), new_key(b"l" * 34), secret=MOVED.cluster_secret)
+    later = Token(("127.0.2.8:7947",), new_key(b"l" * 34), secret=MOVED.cluster_secret)
     meshctl("join", encode(later), "--config-dir", str(etc))
     assert founding.read(etc / "keyring").extra_seeds == (*later.seeds, *MOVED.seeds)
 
@@ -251,4 +251,4 @@ def test_new_addresses_are_no_success_until_a_member_is_heard_again(meshctl, req
     runs(request.getfixturevalue("daemon"), [{**SERVER, "state": "alive", "last_seen_s": 3600.0}])
     result = meshctl("join", encode(MOVED), "--config-dir", str(etc))
     assert result.exit_code == 1
-    assert "UDP and TCP to 192.0.2.9:7947" in result.stderr
+    assert "UDP and TCP to 127.0.2.9:7947" in result.stderr

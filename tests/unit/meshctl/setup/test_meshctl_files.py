@@ -49,7 +49,7 @@ def test_nobody_else_can_open_a_key_while_it_is_written(tmp_path, monkeypatch):
     assert (tmp_path / "keyring").stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: files are given away")
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("user", "folder", "owners"),
     [(0, "new", [(71, 72), (71, 72)]), (0, "", [(0, 0), (71, 72)]), (1000, "new", [(0, 0), (0, 0)])],

@@ -26,7 +26,7 @@ def test_each_outermost_closed_folder_is_named_once_with_the_trees_in_it():
         assert [*map(private_paths.reachable, [*trees, top / "b"])] == [False, False, False, True, False]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts")
+@pytest.mark.namespaces
 def test_of_a_closed_folder_only_the_needed_trees_are_shown(tmp_path):
     for name in ("a/one/file", "a/two/file", "a/secret", "b/deep/three/file"):
         (tmp_path / name).mkdir(parents=True)

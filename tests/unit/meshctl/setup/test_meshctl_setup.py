@@ -223,7 +223,7 @@ def test_a_directory_that_cannot_be_made_is_one_line(meshctl, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
+@pytest.mark.root
 @pytest.mark.parametrize("mode", long_except([0o755, 0o750], 0o750))
 def test_a_directory_of_another_user_s_is_one_line_with_the_remedy(open_directory, opened, mode):
     etc = open_directory / "etc"

@@ -25,7 +25,7 @@ from meshctl.setup.token import Token, encode, new_key
 
 pytestmark = [
     pytest.mark.kernel,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it changes a thread's root directory"),
+    pytest.mark.namespaces,
 ]
 
 LIBC = ctypes.CDLL(None)

@@ -62,6 +62,7 @@ async def test_with_a_socket_from_systemd_the_folder_is_made_and_other_users_are
     assert [http.admits(ROOT._replace(uid=uid)) for uid in (0, os.geteuid() + 1)] == [True, False]
 
 
+@pytest.mark.root  # other users get fewer connections
 async def test_many_containers_start_at_once_and_the_watchdog_hears_of_it(
     tmp_path, monkeypatch, nursery, mock_clock
 ):

@@ -38,6 +38,7 @@ async def test_the_socket_comes_once_docker_has_made_its_folder(tmp_path, autoju
         assert not path.exists()
 
 
+@pytest.mark.root  # other users get fewer connections
 async def test_systemds_socket_needs_no_folder_and_takes_many_and_large_calls(tmp_path, autojump_clock):
     path = str(tmp_path / "unit.sock")
     server = DockerServer(

@@ -387,7 +387,7 @@ def test_a_stale_socket_is_replaced_a_served_one_and_a_file_are_not(tmp_path):
     assert (tmp_path / "api.sock").read_text() == "precious"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to connect as somebody else")
+@pytest.mark.root
 def test_credentials_are_those_of_who_connected(tmp_path):
     path = str(tmp_path / "api.sock")
     sock = listen(path, 0o666)

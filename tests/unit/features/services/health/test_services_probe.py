@@ -16,6 +16,12 @@ from tests.support.certificates import expired_certificate
 LOOPBACK = probe.Route("127.0.0.1", "127.0.0.1", "lo")
 
 
+@pytest.fixture(autouse=True)
+def _ordinary_priority(monkeypatch):
+    """The real socket priority needs CAP_NET_ADMIN, and matters only to the firewall."""
+    monkeypatch.setattr(probe, "HEALTH_CHECK_PRIORITY", 0)
+
+
 @asynccontextmanager
 async def server(*pieces, hangs=False, tls=None):
     """Answer each request with these pieces. Yields the port and the requests."""
