@@ -173,6 +173,9 @@ def test_containers_that_cannot_be_identified_get_fresh_addresses_and_status_say
     project.run("up -d --force-recreate")
     with engine.names_are_read():
         after = project.addresses()
+        if dockers.reported(engine.version) >= 29:  # its requests name the container, so no helper is needed
+            assert after == before
+            return
         with promise("a former address never leads to another container"):
             assert {*after.values()}.isdisjoint(before.values())
         wait_for("the alarm", 90, lambda: "could not keep their addresses" in str(engine.host.get("status")))
