@@ -60,6 +60,13 @@ def test_where_there_were_none_nobody_looks_until_one_is_made_or_deleted(here, d
         assert [len(devices.search()), len(devices.search())] == [1, 1]
 
 
+def test_a_new_device_is_found_after_a_search_at_which_it_was_in_no_namespace(here, devices):
+    devices.note_created(NAME)
+    assert devices.search() == []
+    here.ip(nic("eth0", 5), macvlan(here.another()))
+    assert len(devices.search()) == 1
+
+
 @pytest.mark.usefixtures("box")
 def test_deleting_a_known_device_reads_no_other(here, devices):
     devices.search()

@@ -218,6 +218,7 @@ def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(hos
 
 
 NOISE = [
+    "sysctl -w net.ipv4.conf.{bridge}.rp_filter=2",
     "sysctl -w net.ipv4.conf.br9.rp_filter=1",
     "ip rule add priority 100 lookup 7",
     "ip neigh add 10.5.5.5 lladdr 02:00:00:00:00:77 dev x1 nud permanent",

@@ -50,8 +50,8 @@ class ContainerDevices:
         self.found = {}
         if not self._may_exist:
             return []
-        # Read the host first, so that a device that moves meanwhile is seen in at least one place.
-        self._on_host = set(filter(self._netlink.index_of, self._on_host))
+        # A moving device is in no namespace for a moment, so search once more after it has left the host.
+        expected, self._on_host = self._on_host, set(filter(self._netlink.index_of, self._on_host))
         container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
             there = nsids.devices(self._netlink, nsid)
@@ -61,7 +61,7 @@ class ContainerDevices:
                 if seen.nsid == own:
                     self.found[name] = (nsid, seen.ifindex)
                     container_devices.append(seen)
-        self._may_exist = bool(container_devices or self._on_host)
+        self._may_exist = bool(container_devices or expected)
         return container_devices
 
     def delete(self, name: str) -> KernelError | None:

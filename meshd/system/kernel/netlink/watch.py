@@ -57,6 +57,7 @@ _GROUPS = (
 # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}.
 _TABLE_NAME = 1
 _RULE_CHANGES = (3, 5, 6, 8)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN, NFT_MSG_NEWRULE, NFT_MSG_DELRULE
+_LOOSE = 2  # the value of rp_filter that meshd sets
 _RECEIVE_BYTES = 1 << 16
 
 
@@ -230,11 +231,12 @@ class Watch:
         return self._sysctl(chunk, start, end) if kind == RTM_NEWNETCONF else None
 
     def _sysctl(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
-        """Report a write to rp_filter. The other sysctls that meshd sets on its devices cause no event."""
+        """Report an rp_filter that is no longer loose. meshd's other sysctls cause no event."""
         attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
         index = frames.number(attrs.pop(NETCONFA_IFINDEX, None))
         is_set_by_us = index in self._ours and self._name(index).startswith((names.BRIDGE, names.SHIM))
         changed = attrs.keys() == {NETCONFA_RP_FILTER}  # the event for a new device lists all settings
+        changed = changed and frames.number(attrs[NETCONFA_RP_FILTER]) != _LOOSE
         return KernelEvent("sysctl", index, self._name(index)) if is_set_by_us and changed else None
 
     def _route(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
