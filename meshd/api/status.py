@@ -47,7 +47,7 @@ class KernelShape(msgspec.Struct, frozen=True, omit_defaults=True):
     in_sync: bool
     missing: int
     stale: int
-    repairable: bool = True  # present only if false: this kernel does not support a missing object
+    repairable: bool = True  # present only if false: the kernel or nft does not support a missing object
 
 
 class KeysShape(msgspec.Struct, frozen=True):

@@ -111,6 +111,8 @@ def metrics_page() -> Iterator[str]:
     """Tell of the metrics' names, types and labels. The figures of no daemon are behind them."""
     features = [MagicMock(metrics=each.metrics) for each in (ApiFeature, *FEATURES)]
     features[0].cluster.node.counters = Counter({f"{metrics.REFUSED}reason": 1})
+    for each in features:
+        each.cluster.reconciler.unusable_nft.return_value = None
     page = metrics.MetricsPage(features).render().decode()
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", page, re.MULTILINE):
         yield f"{name} {kind}"

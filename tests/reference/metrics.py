@@ -19,6 +19,8 @@ a [Grafana dashboard](../../configs/grafana.json).
 def page() -> str:
     rows = []
     features = [MagicMock(metrics=each.metrics) for each in (ApiFeature, *FEATURES)]
+    for each in features:
+        each.cluster.reconciler.unusable_nft.return_value = None
     for family in MetricsPage(features).collect():
         name = family.name + SUFFIXES.get(family.type, "")
         labels = family.samples[0].labels if family.samples else family._labelnames

@@ -36,8 +36,9 @@ def program(release: str, path: str, *packages: str) -> Path:
     and is alone in its folder, so that the folder can be put on PATH.
     """
     root = unpack(release, *packages, "libc6")
-    (libraries,) = root.glob("usr/lib/*-linux-gnu")
-    loader = next(libraries.glob("ld-linux*"))
+    folders = [*root.glob("usr/lib/*-linux-gnu"), *root.glob("lib/*-linux-gnu")]  # Debian 12 has both
+    loader = next(each for folder in folders for each in folder.glob("ld-linux*"))
+    libraries = ":".join(map(str, folders))
     command = shlex.join(map(str, (loader, "--library-path", libraries, root / path.lstrip("/"))))
 
     def build(folder: Path) -> None:

@@ -182,6 +182,9 @@ class FakeReconciler:
     def rulesets(self):
         return []
 
+    def unusable_nft(self):
+        return None
+
     def refused_filters(self):
         return {}
 

@@ -1,14 +1,19 @@
-"""The versions of nft that the tests run: this machine's, and those of two newer Debian releases."""
+"""The versions of nft that the tests run: this machine's, and those of three Debian releases."""
 
 import os
 import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from meshctl.lab.cluster import Lab
 from tests.support import debian
 
 INSTALLED = "installed"
+OLDEST = "bookworm"  # nft 1.0.6, also on a machine that has a later one
 NEWER = ("trixie", "forky")  # nft 1.1.3, and 1.1.7 or later
 PACKAGES = (
     "nftables", "libnftables1", "libnftnl11", "libmnl0", "libjansson4", "libgmp10", "libxtables12", "libedit2",
@@ -22,8 +27,35 @@ _PATH = os.environ.get("PATH", os.defpath)
 
 def use(monkeypatch: pytest.MonkeyPatch, release: str) -> None:
     """Make a release's nft the one that meshd and the test run."""
-    first = [] if release == INSTALLED else [debian.program(release, "/usr/sbin/nft", *PACKAGES).parent]
+    first = [] if release == INSTALLED else [Path(program(release)).parent]
     monkeypatch.setenv("PATH", os.pathsep.join([*map(str, first), _PATH]))
+
+
+def program(release: str) -> str:
+    """Return the path of a release's nft."""
+    return str(debian.program(release, "/usr/sbin/nft", *PACKAGES))
+
+
+@contextmanager
+def replaceable(lab: Lab) -> Iterator[Callable[[str], None]]:
+    """Yield a function that installs a release's nft for the daemons that start within the block."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        script = folder / "nft"
+        script.touch()
+        script.chmod(0o755)
+
+        def install(release: str) -> None:
+            root = debian.unpack(release, *PACKAGES, "libc6")
+            shutil.copytree(root, folder / release, symlinks=True)  # the daemons cannot read the cache
+            script.write_text(Path(program(release)).read_text().replace(str(root), str(folder / release)))
+
+        lab.mounts[script] = Path("/usr/sbin/nft")
+        try:
+            yield install
+        finally:
+            del lab.mounts[script]
 
 
 def use_faulty(monkeypatch: pytest.MonkeyPatch, folder: Path, edit: str) -> None:

@@ -79,7 +79,7 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
         outlook = "meshd repairs this within a minute; if it persists: meshctl diff"
         if kernel.get("repairable") is False:
-            outlook = "this kernel lacks an option, so meshd cannot repair this; for details: meshctl doctor"
+            outlook = "meshd cannot repair this with this kernel or nft; for details: meshctl doctor"
         lines.append(f"kernel: {drift}: {outlook}")
     return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
 

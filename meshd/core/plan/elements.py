@@ -8,6 +8,7 @@ Fields are in network byte order, and each field of a concatenation is padded to
 decide which elements should exist.
 """
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -275,8 +276,13 @@ _LIKE = {
     "ether_addr": "ether saddr",
     "classid": "meta priority",
     "inet_proto": "meta l4proto",
+    "inet_service": "th dport",
+    "ipv4_addr": "ip saddr",
+    "ipv6_addr": "ip6 saddr",
+    "nf_proto": "meta nfproto",
 }
 """``typeof`` takes expressions, not the names of types: an expression for each type."""
+_TYPE = re.compile(r"\ttype (\w+(?: [.:] \w+)*)$", re.MULTILINE)
 LEARNED_SIZE = 65536
 """The default size of a learned set. The kernel preallocates a hash table for the size modulo 65,536, and
 scans all of it for expired elements. So a multiple of 65,536 costs nothing until the set fills.
@@ -300,6 +306,24 @@ def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[st
         sides = [" . ".join(like.get(kind, kind) for kind in side) for side in (spec.key, spec.data) if side]
         lines = "".join(f"\t\t{line}\n" for line in (f"{keyword} {' : '.join(sides)}", *_options(spec)))
         yield f"\t{sort} {PREFIX}{name} {{\n{lines}\t}}\n"
+
+
+def portable(script: str) -> str:
+    """Rewrite a script's ``type`` declarations with ``typeof`` where they would crash an older nft.
+
+    If such a key or value has a single field, nft 1.1.2 and later store a description of it on which earlier
+    versions crash. The kernel sees the same set either way. So scripts are rewritten only as they are loaded,
+    and releases without this step still recognise the tables (kernel/firewall/nft.py).
+
+    An anonymous map has the same fault, so no rule may have one.
+    """
+
+    def rewritten(found: re.Match[str]) -> str:
+        if all(" . " in side for side in found[1].split(" : ")):
+            return found[0]
+        return "\ttypeof " + " ".join(_LIKE.get(word, word) for word in found[1].split())
+
+    return _TYPE.sub(rewritten, script)
 
 
 def _options(spec: SetSpec) -> Iterable[str]:

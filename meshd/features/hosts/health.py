@@ -46,6 +46,8 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
         # A feature's own alarm may quote the error already.
         if isinstance(error, MissingOptionError) and not any(error.what in each.summary for each in found):
             found.append(error.alarm)
+    if unusable := cluster.reconciler.unusable_nft():
+        found.append(unusable.alarm)
     return found
 
 
@@ -54,7 +56,7 @@ def _refusals(reconciler: Reconciler) -> list[KernelError | None]:
 
 
 def is_repairable(reconciler: Reconciler) -> bool:
-    """Return False if the kernel does not support one of the objects that count as missing."""
+    """Return False if the kernel or nft does not support one of the objects that count as missing."""
     errors = [*reconciler.failures().values(), *(r.error for r in reconciler.rulesets() if not r.given_up)]
     return not any(error and error.errno == errno.EOPNOTSUPP for error in errors)
 

@@ -41,6 +41,7 @@ from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.process.ondemand import Deferred, on_demand
 
 if TYPE_CHECKING:
@@ -172,6 +173,8 @@ class PolicyFeature(Feature):
             await self.data_plane.settled()
             await cluster.reconciler.settled()
             error = self.enforcer.tables.error
+            if isinstance(error, UnusableNftError):
+                return error.alarm.text
             return "" if error is None else error.what
 
         return Hooks(

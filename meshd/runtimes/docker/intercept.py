@@ -39,7 +39,7 @@ _TABLE = """\
 table ip meshd_names_{udp} {{
 	flags owner
 	set m_alive {{
-		type inet_service; flags dynamic, timeout; timeout {alive}s; size 4; elements = {{ 53 }}
+		typeof th dport; flags dynamic, timeout; timeout {alive}s; size 4; elements = {{ 53 }}
 	}}
 	chain m_raw {{
 		type filter hook output priority -295; policy accept;

@@ -11,6 +11,7 @@ from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 
 
@@ -54,11 +55,13 @@ class Rulesets:
     def marks_packets(self) -> bool:
         """Return whether the rules on which the policy barrier depends were written without an error.
 
-        Rules for which the kernel lacks an option count as written. They never will be, so the barrier must
-        cut their endpoints off.
+        Rules count as written if the kernel lacks an option for them, or if nft is unusable. No retry helps
+        then, so the barrier must cut their endpoints off.
         """
         errors = (each.error for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
-        return all(error is None or isinstance(error, MissingOptionError) for error in errors)
+        return all(
+            error is None or isinstance(error, (MissingOptionError, UnusableNftError)) for error in errors
+        )
 
     def pods_pending(self) -> bool:
         """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""

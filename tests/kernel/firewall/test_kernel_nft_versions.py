@@ -1,23 +1,32 @@
-"""The kernel holds the set elements that meshd loads, whichever nft is installed."""
+"""The kernel holds the set elements that meshd loads, whichever nft is installed, and other versions read them."""
 
 import itertools
+import json
+import re
 
 import pytest
 
+from meshctl.wgclients import router
 from meshd.core.plan import clamp
 from meshd.core.plan.elements import FIELDS, SETS, Element, encode
 from meshd.core.plan.firewall import render
+from meshd.core.plan.host import transit
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
+from meshd.features.acceleration.rules import Closing, Sampling
 from meshd.features.dns.redirect import Redirect
 from meshd.features.feeds.guard import Guard
+from meshd.features.lanaddress import rules as lanrules
 from meshd.features.monitor import frames
-from meshd.features.policy.nftables import chains
+from meshd.features.policy.enforce import ledger
+from meshd.features.policy.nftables import chains, kubeproxy
+from meshd.features.relays.rules import RelayRules
 from meshd.features.services.balancing import rules
 from meshd.features.services.ports import hostaccess
 from meshd.features.services.ports.rules import Tables
+from meshd.runtimes.docker import intercept
 from meshd.runtimes.kubernetes.tables import PodTables
-from meshd.system.kernel.firewall import nftelements
+from meshd.system.kernel.firewall import nftelements, nftsocket, nfttool, packetwatch
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -38,6 +47,14 @@ RULESETS = (
     *Tables().rulesets,
     hostaccess.ruleset(),
     clamp.ruleset(4789),
+    Redirect().labels,
+    transit.Guard(),
+    Sampling(),
+    Closing(),
+    RelayRules(),
+    lanrules.ruleset(),
+    Ruleset("kubeproxy", kubeproxy.SETS, kubeproxy.CHAINS),
+    Ruleset("ledger", ledger.SETS, {"inet": ""}),
 )
 RELEASES = (nfts.INSTALLED, *nfts.NEWER)
 
@@ -184,6 +201,87 @@ def test_unused_rules_are_loaded_and_removed_without_recreating_tables(netns, st
     assert netns.json("nft", "-j", "list", "tables") == tables  # with their handles
 
 
+def assert_readable(netns, release):
+    nft = nfts.program(release)
+    netns.run(nft, "-f", "-", input="table ip proxy { chain c { tcp dport { 1, 3 } accept; }; }")
+    assert "proxy" in netns.run(nft, "list ruleset").stdout
+    assert json.loads(netns.run(nft, "-j", "list ruleset").stdout)
+    netns.run(nft, "list sets")
+    netns.run(nft, "delete table ip proxy")
+
+
+@nfts.DOWNLOADS
+@pytest.mark.parametrize("writer", [nfts.OLDEST, *nfts.NEWER])
+def test_other_versions_of_nft_read_all_tables(netns, start, monkeypatch, writer):
+    nfts.use(monkeypatch, writer)
+    firewall, ends = start(), (bytes(range(4)), bytes(range(16)))
+    client = router.Settings(b"", b"", 1, 1420, ("10.1.0.0/20", "fd00::/64"), ("10.1.0.1", "fd00::1"))
+    docker = intercept._TABLE.format(ip="127.0.0.11", udp=1, tcp=2, alive=4, bypass="0:1")
+    for script in (router.rules(client, "wg0"), docker.replace("flags owner", "")):
+        netns.run(nfts.program(writer), "-f", "-", input=script)
+    converge(netns, firewall)
+    policy = Model().tables
+    netns.call(firewall.socket.run, policy.extension("meshd_policy"))
+    for number, form in enumerate(policy.reduced):
+        netns.call(firewall.socket.run, form.text(f"meshd_form{number}"))
+    matches = []
+    for ip in ends:
+        matches += packetwatch.in_tunnel(ip, ip, 4789) + packetwatch.bare(ip, ip, 80)
+        matches += packetwatch.resolution(ip)
+    watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
+    netns.call(watch.begin, "1", {"probes": matches}, ["lo"])
+    try:
+        for reader in sorted({nfts.OLDEST, *nfts.NEWER} - {writer}):
+            assert_readable(netns, reader)
+    finally:
+        netns.call(watch.end, "1")
+
+
+@nfts.DOWNLOADS
+@pytest.mark.parametrize("release", nfts.NEWER)
+def test_sets_that_crash_an_older_nft_are_recreated_in_place(netns, start, monkeypatch, release):
+    nfts.use(monkeypatch, release)
+    nft = nfts.program(release)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(nftsocket, "portable", str)
+        converge(netns, start())
+    assert netns.call(nfttool.unportable_sets)
+    netns.run(nft, "add element bridge meshd_policy m_masqueraded4 { 12:34 : 192.0.2.1 }")
+
+    def handles():
+        tracked = netns.json(nft, "-j", "list set bridge meshd_policy m_open_in4")
+        return tracked, netns.json(nft, "-j", "list tables")
+
+    before, firewall = handles(), start()
+    converge(netns, firewall)
+    netns.call(firewall.prune)
+    assert handles() == before
+    callers = netns.run(nft, "list map bridge meshd_policy m_masqueraded4").stdout
+    assert re.search(r"12:34 expires .* : 192\.0\.2\.1", callers)
+    assert_exact(netns, start())
+    assert_readable(netns, nfts.OLDEST)
+
+
+@pytest.mark.parametrize(
+    ("version", "failure", "words", "hint"),
+    [
+        ("1.0.2", "echo syntax error >&2; exit 1", "nft is older than 1.0.6", "upgrade nftables to 1.0.6"),
+        ("1.0.10", "echo syntax error >&2; exit 1", "syntax error", "^$"),
+        ("1.1.3", "ulimit -c 0; kill -SEGV $$", "nft crashed", "newer nft"),
+    ],
+)
+def test_an_error_says_if_nft_itself_is_the_cause(
+    netns, start, monkeypatch, tmp_path, version, failure, words, hint
+):
+    program = tmp_path / "nft"
+    program.write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo nftables v{version} && exit\n{failure}\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    with pytest.raises(KernelError, match=words) as caught:
+        netns.call(start().set, TEXT, {})
+    assert re.search(hint, caught.value.hint)
+
+
 FAULTS = {
     "other key": "/^add element/s/6[.]7[.]8[.]9/9.8.7.6/",
     "other data": "/^add element/s/ : 908:706/ : 1:1/",
@@ -209,3 +307,15 @@ def test_tables_that_cannot_be_corrected_are_an_error_and_a_difference(netns, st
     with pytest.raises(KernelError, match="could not be corrected"):
         netns.call(firewall.set, TEXT, examples(SETS))
     assert netns.call(firewall.current, TEXT) == (UNKNOWN, {})
+
+
+@nfts.DOWNLOADS
+def test_a_member_is_removed_even_if_nft_crashes_on_the_rest_of_the_change(netns, start, monkeypatch):
+    nfts.use(monkeypatch, nfts.OLDEST)
+    firewall = start()
+    member, port = (examples({name: SETS[name]}) for name in ("members4", "publish4"))
+    netns.call(firewall.set, TEXT, member)
+    netns.run(nfts.program("trixie"), "add table ip bans; add set ip bans banned { type ipv4_addr; }")
+    with pytest.raises(KernelError, match="crashes on table ip bans"):
+        netns.call(firewall.change, port, member)
+    assert netns.call(firewall.read_elements) == {}

@@ -14,6 +14,7 @@ from meshd.features.policy.nftables.chains import OUTCOMES, OVERFLOW
 from meshd.features.policy.nftables.tables import DIRECTIONS, PolicyTables
 from meshd.model import text_id
 from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 
 REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
@@ -80,9 +81,12 @@ class Enforcer:
 
     def _update_alarms(self) -> None:
         cluster, error, refused, lost, full = self._cluster, self.tables.error, None, None, None
+        fate = "are not protected" if cluster.reconciler.refused_filters() else "are cut off"
         if isinstance(error, MissingOptionError):
-            fate = "are not protected" if cluster.reconciler.refused_filters() else "are cut off"
             refused = REFUSED(f"isolated endpoints on this host {fate}: {error.what}", error.hint)
+        elif isinstance(error, UnusableNftError):
+            summary = f"network policy is not up to date on this host, and newly isolated endpoints {fate}"
+            refused = REFUSED(f"{summary}: {error.words}", error.hint)
         elif error is not None:
             refused = REFUSED(
                 f"network policy is not up to date on this host: {error.what}",

@@ -22,6 +22,7 @@ from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import hostports
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reports import ExtrasRepaired
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 
 log = structlog.get_logger("meshd.services")
 
@@ -131,6 +132,8 @@ class DataPlane:
         else:
             await self._cluster.reconciler.settled()
             errors = [each.error for each in self.balancer.rulesets if each.error is not None]
+        if unusable := [each.alarm.text for each in errors if isinstance(each, UnusableNftError)]:
+            return unusable[:1]
         retried = "this host's kernel refused a change, which is retried: "
         return [each.what if isinstance(each, MissingOptionError) else retried + each.what for each in errors]
 

@@ -272,9 +272,11 @@ def _inet() -> str:
         f"\n\tchain m_of{size} {{\n\t\tmeta priority set jhash {draw} seed 0x1\n\t}}\n"
         for size, draw in draws.items()
     )
-    verdicts = ", ".join(f"0:{size:x} : goto m_of{size}" for size in draws)
-    verdicts += f", 0:{AFFINITY:x} : goto m_affinity"
-    draw = f"\n\tchain m_draw {{\n\t\tmeta priority vmap {{ {verdicts} }}\n\t\tmeta priority set 0:0\n\t}}\n"
+    # An anonymous verdict map would crash an older nft (elements.portable). The usual sizes come first.
+    verdicts = {1: "meta priority set 0:0 return", AFFINITY: "goto m_affinity"}
+    verdicts |= {size: f"goto m_of{size}" for size in draws}
+    choice = "".join(f"\t\tmeta priority 0:{size:x} {verdict}\n" for size, verdict in verdicts.items())
+    draw = f"\n\tchain m_draw {{\n{choice}\t\tmeta priority set 0:0\n\t}}\n"
     return _render(_INET + poolrules.CHAINS + draw + chains)
 
 

@@ -6,6 +6,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TypeVar, TypeVarTuple
 
 import msgspec
+import structlog
 import trio
 
 from meshd.config import EVENT_SETTLE_S, VANISHED_GRACE_S
@@ -34,8 +35,11 @@ from meshd.system.agent.tunnels import Tunnels
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.agent.worker import Worker
 from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+
+log = structlog.get_logger("meshd.firewall")
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -90,6 +94,7 @@ class Reconciler:
         self._diff = SingleFlight(self._find_differences)
         # The error of the last attempt to read the kernel's objects, or None.
         self.trouble: KernelError | None = None
+        self._nft_error: UnusableNftError | None = None  # of the last comparison
         self._has_bypass = False
 
     # --- the features' rulesets and route sets --------------------------------------------------------------
@@ -104,6 +109,12 @@ class Reconciler:
     def rulesets(self) -> list[Ruleset]:
         """Return the features' rulesets that are in use."""
         return self._rulesets.active()
+
+    def unusable_nft(self) -> UnusableNftError | None:
+        """Return the reason why nft can load no rules, if that is so."""
+        refusals = (*self.failures().values(), *(each.error for each in self.rulesets()))
+        errors = (self._nft_error, self.trouble, *refusals)
+        return next((each for each in errors if isinstance(each, UnusableNftError)), None)
 
     async def remove_ruleset(self, ruleset: Ruleset) -> None:
         """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
@@ -446,7 +457,9 @@ class Reconciler:
         result = await self.in_kernel_thread(
             self._writer.compare, desired, self._rulesets.active(), protected, now
         )
-        self.trouble = result.error
+        self.trouble, self._nft_error = result.error, result.nft_error
+        if error := self.unusable_nft():
+            log.warning("firewall rules cannot be loaded", error=error.words, hint=error.hint, seldom=True)
         self._listener.comparison_ended(fdb_is_clean=result.fdb_is_clean)
         self._comparisons.end(trio.current_time(), result.cost_s)
         self._retry_failures()

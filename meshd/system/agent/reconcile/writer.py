@@ -30,6 +30,7 @@ from meshd.system.agent.routing import RouteKeeper
 from meshd.system.agent.rulesets import Rulesets
 from meshd.system.agent.tunnels import Tunnels
 from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.kernel.namespace import Namespace
 
 Findings = dict[str, list[Finding]]
@@ -69,6 +70,7 @@ class Comparison(msgspec.Struct):
     fdb_is_clean: bool = False  # whether the FDB was read, and has no entry of another program
     cost_s: float = 0.0  # CPU time
     error: KernelError | None = None
+    nft_error: UnusableNftError | None = None  # the comparison is complete, but nft can load no rules
 
 
 class KernelWriter:
@@ -211,7 +213,10 @@ class KernelWriter:
         self.repair_firewalls(now)
         result.repaired = [op for op in repairs if op not in cache.failed]
         if not any(isinstance(op, SetFirewall) for op in cache.failed):
-            self._namespace.prune_rules()
+            try:
+                self._namespace.prune_rules()
+            except UnusableNftError as error:
+                result.nft_error = error
 
     def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Write the features' set elements, after lifting the policy barrier where an isolation ends."""

@@ -121,6 +121,7 @@ class Firewall:
         # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
         self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self._unrestored: Elements = {}  # those of them whose sets a reloaded, smaller form lacks
+        self._adopted = False  # another process loaded the tables, and ``_make_portable`` has yet to run
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
         self.foreign: set[Element] = set()  # those of them that another program has added
         # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
@@ -178,6 +179,7 @@ class Firewall:
                 self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
             self._text, self.elements = texts[seal[0]], held
             self._parts, self._pruned_for, self._sizes = seal[2], None, _sizes(held)
+            self._adopted |= handles != self._handles
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
                 self._restore_learned()
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
@@ -266,6 +268,9 @@ class Firewall:
             self._load_needed_parts()
         except KernelError as error:
             refused = [error]
+            if isinstance(error, nfttool.UnusableNftError) and not self._is_feature_table:
+                # This can last for days, in which a removed member or published port must not stay open.
+                self._commit({key: b"" for key in gone if key not in new}, {})
         else:
             refused = self._commit(gone, new)
         self._sizes -= _sizes(gone)
@@ -282,11 +287,18 @@ class Firewall:
             self._replace(self._text, have)
 
     def prune(self, unused_s: float = UNUSED_S) -> None:
-        """Like ``follow_tables``, but also remove the rules of sets that have been empty for ``unused_s``."""
+        """Like ``follow_tables``, but also remove the rules of sets that have been empty for ``unused_s``.
+
+        Then check for sets that crash an older nft: recreate ours, and raise UnusableNftError if another
+        program's set crashes this host's nft.
+        """
         since = time.monotonic() - unused_s
         for firewall in (self, *self._siblings.values()):
             firewall._emptied = {name: at for name, at in firewall._emptied.items() if at > since}
         self.follow_tables()
+        for firewall in (self, *self._siblings.values()):
+            firewall._make_portable()
+        self.socket.check_nft()
 
     def follow_tables(self) -> None:
         """Load or remove the rules that depend on other tables, here and in siblings. Raises KernelError."""
@@ -311,6 +323,27 @@ class Firewall:
             self._seal(text, self._families())
             self._epoch = epoch
         self._pruned_for = holding
+
+    def _make_portable(self) -> None:
+        """Recreate adopted sets that crash an older nft, with their elements. Raises KernelError.
+
+        All other sets stay in place, so no tracked connection is lost.
+        """
+        if not (self._adopted and self._text and self.is_untouched()):
+            return
+        unportable, renewal = nfttool.unportable_sets(), ""
+        managed = {PREFIX + name for name, spec in self._sets.items() if not spec.learned}
+        for kind, family, name in self._objects:
+            if kind != "chain" and (family, self.table, name) in unportable:
+                renewal += f"delete {kind} {family} {self.table} {name}\n"
+                renewal += "" if name in managed else self.socket.saved(kind, family, self.table, name)
+        if renewal:
+            try:
+                self._change_form(self._text, self.elements, renewal)
+            except KernelError as error:
+                log.warning("the table is recreated as a whole", table=self.table, error=error.what)
+                self._replace(self._text, self.elements)
+        self._adopted = False
 
     def _check_seal(self) -> None:
         """Raise KernelError if another program has changed the rules. A new seal would hide that."""
@@ -357,13 +390,16 @@ class Firewall:
         self._load(clear, text, elements | self._declared_in(text, learned))
         self._note_loaded(text, elements, epoch)
 
-    def _change_form(self, text: str, elements: Elements) -> None:
-        """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place."""
+    def _change_form(self, text: str, elements: Elements, between: str = "") -> None:
+        """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place.
+
+        The script ``between`` runs while the tables have no rules.
+        """
         epoch, self._epoch = self._epoch, None
         kerneloptions.check(self._adapted(text), self.socket.options.missing)
         filled = {PREFIX + element.set for element in self.elements}
         clear = nftforms.clearing(self.table, self._objects, text + self.extension, filled)
-        self._load(clear, text, elements | self._declared_in(text, self._unrestored))
+        self._load(clear + between, text, elements | self._declared_in(text, self._unrestored))
         self._note_loaded(text, elements, epoch)
 
     def _restore_learned(self) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 from meshd.config import NETLINK_BATCH_BYTES
+from meshd.core.plan.elements import portable
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import nftelements, nfttool
@@ -37,6 +38,7 @@ class NftSocket:
         # that another program made a change.
         self._expected: int | None = None
         self._epoch = 0
+        self._checked = 0  # the last epoch in which ``check_nft`` passed
 
     def close(self) -> None:
         """Close the socket."""
@@ -94,7 +96,7 @@ class NftSocket:
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
         known, self._expected = self._expected, None
-        nfttool.run(self._own_events, ["-f", "-"], script)
+        nfttool.run(self._own_events, ["-f", "-"], portable(script))
         if known is not None:
             self._expected = _next_generation(known)
 
@@ -109,6 +111,22 @@ class NftSocket:
                 )
                 return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
         return nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "table", family, table])
+
+    def check_nft(self) -> None:
+        """Raise UnusableNftError if another table would crash nft at the next load. Raises KernelError."""
+        epoch = self.foreign_generation()
+        if epoch is None or epoch == self._checked:
+            return
+        if nfttool.unportable_sets():  # the version does not tell, because distributions patch the fault
+            nfttool.run(self._own_events, ["-t", "list", "sets"], about="the firewall cannot be listed")
+        self._checked = epoch
+
+    def saved(self, kind: str, family: str, table: str, name: str) -> str:
+        """Return an nft script that restores a set or map with its elements, if any. Raises KernelError."""
+        chunks = self.dump(nftelements.dump_request(family, table, name), ())
+        if not any(each for chunk in chunks for each in nftelements.parse(name, chunk)):
+            return ""
+        return nfttool.run(self._own_events, ["list", kind, family, table, name])
 
     def tables(self) -> list[tuple[str, str]]:
         """Return the name and family of every table. Raises KernelError."""

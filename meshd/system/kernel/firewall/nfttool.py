@@ -3,20 +3,57 @@
 import errno
 import json
 import os
+import re
 import shutil
+import signal
 import subprocess
+import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from subprocess import PIPE
-from typing import Any
+from typing import Any, NamedTuple
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import KernelError
+from meshd.system.kernel.firewall import nftelements
+from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
 # The time limit for one run of nft. Loading 90,000 set elements (10,000 local endpoints) takes 2 s on an idle
 # core.
 NFT_TIMEOUT_S = 60.0
 
+OLDEST = "1.0.6"
+_READS_ALL_SETS = "1.1.2"  # the first version that does not crash on ``unportable_sets``
+UNUSABLE = AlarmKind("nft-version", check="nftables", fatal=True)
+
+NFT_MSG_NEWSET, NFT_MSG_GETSET = 9, 10
+NFTA_SET_TABLE, NFTA_SET_NAME, NFTA_SET_USERDATA = 1, 2, 13
+# In a set's user data: the entries that describe its key and its value, and how those of a constant begin.
+_DESCRIPTIONS = (3, 4)
+_CONSTANT = bytes((0, 4)) + (4).to_bytes(4, sys.byteorder)
+
 _SBIN = "/usr/sbin:/sbin"
+
+
+class UnusableNftError(KernelError):
+    """The installed nft is too old for meshd or for another table, so retries fail until an operator acts."""
+
+    def __init__(self, about: str, words: str, hint: str) -> None:
+        super().__init__(about, hint, errno=errno.EOPNOTSUPP, words=words)
+
+    @property
+    def alarm(self) -> Alarm:
+        """The alarm that reports this error."""
+        return UNUSABLE(f"meshd cannot load firewall rules: {self.words}", self.hint)
+
+
+class SetName(NamedTuple):
+    """Identifies an nftables set or map."""
+
+    family: str
+    table: str
+    name: str
 
 
 def run(
@@ -53,11 +90,68 @@ def run(
             raise KernelError(
                 "the firewall", errno=errno.ETIMEDOUT, words=f"nft took over {NFT_TIMEOUT_S:.0f} s"
             ) from None
+    if process.returncode in (-signal.SIGSEGV, -signal.SIGABRT):
+        raise _crashed(program, about, words)
     if process.returncode:
         first = (words.strip() or f"nft exited with status {process.returncode}").splitlines()[0]
         code = errno.EPERM if "not permitted" in words else errno.EINVAL
+        by_kernel = code == errno.EPERM or "Could not process rule" in first
+        if script and not by_kernel and _is_older(program, OLDEST):
+            raise UnusableNftError(
+                about, f"nft is older than {OLDEST}", f"upgrade nftables to {OLDEST} or later"
+            )
         raise KernelError(about, errno=code, words=first)
     return output
+
+
+def _crashed(program: str, about: str, stderr: str) -> KernelError:
+    """Return the error for a crash of nft, with the tables that have caused it if those are known."""
+    suspects = unportable_sets() if _is_older(program, _READS_ALL_SETS) else ()
+    if not (tables := sorted({f"table {each.family} {each.table}" for each in suspects})):
+        hint = "upgrade nftables: the usual cause is a table that another program wrote with a newer nft"
+        return UnusableNftError(about, ": ".join(["nft crashed", *stderr.strip().splitlines()[:1]]), hint)
+    # The host's nft would crash on the command that deletes the table, too.
+    return UnusableNftError(
+        about,
+        f"nft crashes on {' and '.join(tables)}, which a newer nft wrote",
+        f"upgrade nftables to {_READS_ALL_SETS} or later; or delete "
+        f"{'those tables' if tables[1:] else 'that table'} with the newer nft, and stop the program that "
+        "uses it, such as a container on the host's network",
+    )
+
+
+def _is_older(program: str, version: str) -> bool:
+    """Return whether nft is known to be older than ``version``."""
+    with suppress(OSError, subprocess.SubprocessError):
+        output = subprocess.check_output([program, "--version"], input="", text=True, timeout=NFT_TIMEOUT_S)
+        if found := re.search(r"\d+(\.\d+)+", output):
+            return [*map(int, found[0].split("."))] < [*map(int, version.split("."))]
+    return False
+
+
+def unportable_sets() -> list[SetName]:
+    """Return the sets of all tables that crash an older nft (elements.portable). Raises KernelError."""
+    with netlink.connect("reading the nftables sets", netlink.NETLINK_NETFILTER) as link:
+        chunks = link.dump(nftelements.request(NFT_MSG_GETSET))
+    sets = frames.parse(chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWSET, nftelements.NFGENMSG)
+    return [
+        SetName(
+            nftelements.FAMILY_NAMES.get(family, ""),
+            frames.text(attrs.get(NFTA_SET_TABLE)),
+            frames.text(attrs.get(NFTA_SET_NAME)),
+        )
+        for (family, _), attrs in sets
+        if _describes_constant(attrs.get(NFTA_SET_USERDATA, b""))
+    ]
+
+
+def _describes_constant(user_data: bytes) -> bool:
+    while len(user_data) >= 2:
+        kind, size = user_data[:2]
+        if kind in _DESCRIPTIONS and user_data.startswith(_CONSTANT, 2):
+            return True
+        user_data = user_data[2 + size :]
+    return False
 
 
 def deletion(table: str, families: Iterable[str]) -> str:

@@ -1,0 +1,40 @@
+"""No table has a set on which an older nft crashes. test_kernel_nft_versions.py runs the real programs."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import meshd
+from meshd.core.plan.elements import FIELDS, SetSpec, declarations, portable
+from meshd.features.policy.nftables.chains import CHAINS
+
+ROOT = Path(meshd.__file__).parents[1]
+TYPES = "|".join(re.escape(name) for name in (*FIELDS, "iface_index", "ether_type", "ct_state"))
+HARMFUL = re.compile(rf"\bv?map\s*\{{|\btype ({TYPES})(\s*[;:}}\n]|[\w .]+ : \w+\s*[;}}\n])")
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_a_single_field_is_loaded_with_an_expression_for_its_type(field):
+    for sides in ([(field,)], [(field,), ("mark", "mark")], [("mark", "mark"), (field,)]):
+        (text,) = declarations("inet", {"s": SetSpec("inet", *sides)})
+        expressions = re.split(" [.:] ", re.search("typeof (.*)", portable(text))[1])
+        assert not [each for each in expressions if each.isidentifier() and each in FIELDS]
+
+
+def test_sets_that_are_declared_among_the_chains_are_rewritten_too():
+    assert HARMFUL.search(CHAINS["bridge"])
+    assert not HARMFUL.search(portable(CHAINS["bridge"]))
+
+
+def test_no_source_file_has_an_anonymous_map_or_a_set_of_one_named_type():
+    found = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for folder in ("meshd", "cli")
+        for path in (ROOT / folder).rglob("*.py")
+        if re.search(rf"map\s*\{{|type ({TYPES})", source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and HARMFUL.search(node.value)
+    ]
+    assert not found, "name the map, and declare it with SetSpec or typeof"
