@@ -1,10 +1,10 @@
 """Keeps a private copy of the modules that the daemon has not imported yet, and imports them from there.
 
 dpkg and pip replace or delete the installed files while the daemon runs, and after pip the restart may come
-days later. A late import (ondemand.py) from those files would mix two versions, or fail.
+days later. A late import (ondemand.py) from those files would mix two versions, or fail. An upgrade of the
+distribution likewise deletes the running interpreter's standard library.
 
-The copy is a temporary file without a name, so it is not resident and disappears with the process. It omits
-the standard library, which an upgrade of meshd leaves alone.
+The copy is a temporary file without a name, so it is not resident and disappears with the process.
 """
 
 import importlib.util
@@ -12,9 +12,9 @@ import marshal
 import os
 import struct
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from types import CodeType
 from typing import NamedTuple
 
@@ -23,37 +23,39 @@ PACKAGES = (
 )  # fmt: skip
 """The packages of which the daemon may import a module late. It loads their extension modules at start-up."""
 
+_UNUSED = (
+    "_codecs_", "_curses", "_pydecimal", "_pyio", "_pyrepl", "_tkinter", "distutils", "doctest", "ensurepip",
+    "idlelib", "lib2to3", "mailbox", "pdb", "pydoc", "tkinter", "turtle", "xml",
+)  # fmt: skip
+"""The name prefixes of the standard library's large parts that the daemon never imports."""
+
 FOLDER = "/var/tmp"  # noqa: S108 - unlike /tmp, it is on a disk
-_SKIPPED_FOLDERS = ("__pycache__", "_tests", "_tools")
+_SKIPPED_FOLDERS = ("__pycache__", "_tests", "_tools", "test")
 _PYC_HEADER = struct.Struct("<4sIII")  # PEP 552: magic number, flags, and the source's mtime and size
 
 
 class _Entry(NamedTuple):
     """Locates a module in the copy."""
 
-    path: str  # the installed source file
+    path: str  # the installed source file or extension module
     offset: int
     size: int
 
 
-def install(packages: Iterable[str] = PACKAGES) -> None:
-    """Copy the packages' remaining modules, and serve all later imports of those from the copy."""
-    roots = {}
-    for name in packages:
-        if (spec := importlib.util.find_spec(name)) and spec.submodule_search_locations:
-            roots[name] = spec.submodule_search_locations[0]
+def install(packages: Collection[str] = PACKAGES) -> None:
+    """Copy the remaining modules of the packages and the standard library, and serve later imports."""
     try:
-        finder = _Finder(roots, os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600))
+        finder = _Finder(packages, os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600))
     except OSError:  # the daemon must also start if the disk is full or read-only
-        finder = _Finder(roots, os.memfd_create("meshd-code"))
+        finder = _Finder(packages, os.memfd_create("meshd-code"))
     sys.meta_path.insert(0, finder)
 
 
 class _Finder:
-    """Writes the copy to ``file``, and finds modules in it. ``roots`` maps packages to their folders."""
+    """Writes the copy to ``file``, and finds modules in it."""
 
-    def __init__(self, roots: dict[str, str], file: int) -> None:
-        self._roots, self._file = roots, file
+    def __init__(self, packages: Collection[str], file: int) -> None:
+        self._packages, self._file = packages, file
         self._entries: dict[str, _Entry] = {}
         try:
             self._write()
@@ -63,21 +65,32 @@ class _Finder:
 
     def _write(self) -> None:
         offset = 0
+        standard = [name for name in sys.stdlib_module_names if not name.startswith(_UNUSED)]
         with open(self._file, "wb", buffering=1 << 18, closefd=False) as copy:
-            for root in self._roots.items():
-                for name, path in _modules(*root):
-                    if name not in sys.modules:
-                        size = copy.write(_bytecode_or_source(path))
-                        self._entries[name] = _Entry(path, offset, size)
-                        offset += size
+            for name, path in _files([*self._packages, *standard]):
+                if name not in sys.modules:
+                    size = copy.write(_bytecode_or_source(path) if path.endswith(".py") else _read(path))
+                    self._entries[name] = _Entry(path, offset, size)
+                    offset += size
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
-        if name.partition(".")[0] not in self._roots:
+        if (entry := self._entries.get(name)) is None:
+            if name.partition(".")[0] in self._packages:  # only another version can have it
+                raise ModuleNotFoundError(f"No module named {name!r}", name=name)
             return None
-        if (entry := self._entries.get(name)) is None:  # only another version can have it
-            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        if not entry.path.endswith(".py"):
+            return self._extension(name, entry)
         loader = _Loader(name, entry, self._file)
         return importlib.util.spec_from_file_location(name, entry.path, loader=loader)
+
+    def _extension(self, name: str, entry: _Entry) -> ModuleSpec | None:
+        """Find an extension module. Prefer the installed file, which may find libraries by its own path."""
+        path = entry.path
+        if not os.path.exists(path):
+            file = os.memfd_create(name)  # stays open, because the dynamic linker identifies it by its path
+            os.write(file, os.pread(self._file, entry.size, entry.offset))
+            path = f"/proc/self/fd/{file}"
+        return importlib.util.spec_from_file_location(name, path, loader=ExtensionFileLoader(name, path))
 
 
 class _Loader(SourceFileLoader):
@@ -93,6 +106,15 @@ class _Loader(SourceFileLoader):
             return self.source_to_code(data, self.path)
         code: CodeType = marshal.loads(data[_PYC_HEADER.size :])  # noqa: S302 - the daemon's own code
         return code
+
+
+def _files(names: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and file of these top-level modules and all modules below them, if they have files."""
+    for spec in filter(None, map(importlib.util.find_spec, names)):
+        if spec.submodule_search_locations:
+            yield from _modules(spec.name, spec.submodule_search_locations[0])
+        elif isinstance(spec.loader, SourceFileLoader | ExtensionFileLoader):
+            yield spec.name, spec.loader.path
 
 
 def _modules(package: str, folder: str) -> Iterator[tuple[str, str]]:

@@ -3,8 +3,10 @@
 import compileall
 import os
 import shutil
+import subprocess
 import sys
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -58,3 +60,26 @@ def test_the_copy_is_kept_in_memory_if_the_disk_fails(package, monkeypatch, file
         codecopy.install(["product"])
     upgrade(package)
     assert import_module("product.part").VERSION == 1
+
+
+WITHOUT_STANDARD_LIBRARY = """
+import os, shutil, sys
+from meshd.system.process import codecopy
+codecopy.install()
+assert os.__file__.startswith(sys.argv[1])
+shutil.rmtree(sys.argv[1])
+
+import difflib, prometheus_client, pyroute2, ssl, tarfile
+print(ssl.create_default_context().check_hostname, "bücher".encode("idna"))
+"""
+
+
+@pytest.mark.slow
+def test_late_imports_work_after_the_standard_library_is_deleted(tmp_path):
+    library, home = Path(os.__file__).parent, tmp_path / "python"
+    shutil.copytree(
+        library, home / library.relative_to(sys.base_prefix), symlinks=True, copy_function=os.symlink
+    )
+    command = [sys.executable, "-B", "-c", WITHOUT_STANDARD_LIBRARY, home]
+    done = subprocess.run(command, env={"PYTHONHOME": home}, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("True b'xn--bcher-kva'\n", "")
