@@ -19,7 +19,7 @@ WATCH_S = 6
 
 
 def write_files(folder, token):
-    """Write a self-signed certificate for 127.0.0.1, its key, and the token."""
+    """Write a CA without keyUsage, as older MicroK8s has, a key and certificate for 127.0.0.1, and the token."""
     # Imported here, because the server also runs on hosts that have only the standard library.
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
@@ -28,14 +28,21 @@ def write_files(folder, token):
 
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
     name, day = x509.Name.from_rfc4514_string("CN=kubernetes"), datetime.timedelta(1)
-    certificate = (
+    authority = (
         x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    subject = x509.Name.from_rfc4514_string("CN=apiserver")
+    certificate = (
+        x509.CertificateBuilder(name, subject, key.public_key(), 2, now - day, now + day)
         .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), critical=False)
         .sign(key, hashes.SHA256())
     )
     folder.mkdir()
-    (folder / "ca.crt").write_bytes(certificate.public_bytes(Encoding.PEM))
-    (folder / "key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    (folder / "ca.crt").write_bytes(authority.public_bytes(Encoding.PEM))
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    (folder / "server.pem").write_bytes(private + certificate.public_bytes(Encoding.PEM))
     (folder / "token").write_text(token)
 
 
@@ -58,7 +65,7 @@ def server(folder, port=0):
 
     made = ThreadingHTTPServer(("127.0.0.1", port), Handler)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(folder / "ca.crt", folder / "key")
+    context.load_cert_chain(folder / "server.pem")
     made.socket = context.wrap_socket(made.socket, server_side=True)
     return made
 

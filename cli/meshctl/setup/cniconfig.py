@@ -40,7 +40,7 @@ def is_pod_network(socket: str, network: str) -> bool:
         raise Failed(f"{error.what}; nothing was changed", error.hint) from None
     if "kubernetes" in found["options"]:
         return True
-    if shutil.which("kubelet") or shutil.which("k3s"):
+    if any(map(shutil.which, ("kubelet", "k3s", "k0s", "rke2", "microk8s"))):
         warn(f"network {network} was created without --kubernetes: Services and NodePorts will fail on it")
     return False
 

@@ -120,7 +120,9 @@ def _trusting(ca: str) -> "SSLContext":
         sys.modules.pop("ssl", None)
     import ssl
 
-    return ssl.create_default_context(cadata=ca or "none")  # without cadata, it would trust the public CAs
+    context = ssl.create_default_context(cadata=ca or "none")  # without cadata, it would trust the public CAs
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as the watcher does (kubewatch/api.py)
+    return context
 
 
 def check(access: Access) -> None:

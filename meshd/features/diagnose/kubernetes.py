@@ -15,8 +15,8 @@ from meshd.system.agent.hooks import OK, WARN, Finding
 from meshd.system.agent.tables import Tables
 
 HOSTS_NAMED = 5
-PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni", "/var/lib/rancher/k3s/data/cni")
-"""Where runtimes look for CNI plugins, the usual folder first."""
+PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
+"""Where runtimes look for CNI plugins, the usual folder first. k3s uses its own only with flannel."""
 
 
 def checks(cluster: Cluster) -> Iterator[Finding]:

@@ -80,7 +80,10 @@ class Listing(Generic[T]):
 
 def https(ca: Path) -> httpx.AsyncBaseTransport:
     """Return a transport that trusts only the cluster's certificate authority. Raises OSError."""
-    return httpx.AsyncHTTPTransport(verify=ssl.create_default_context(cafile=ca), socket_options=KEEPALIVE)
+    context = ssl.create_default_context(cafile=ca)
+    # Since Python 3.13, this flag refuses a CA without keyUsage, as older MicroK8s has. kubelet accepts it.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return httpx.AsyncHTTPTransport(verify=context, socket_options=KEEPALIVE)
 
 
 class Api:

@@ -2,16 +2,20 @@
 
 import json
 import os
+import ssl
 import stat
 import subprocess
 import sys
 import threading
 from types import SimpleNamespace
 
+import httpx
 import pytest
+import trio
 import yaml
 
 from meshctl.setup import kubernetes
+from meshd.runtimes.kubewatch import api
 from tests.support import kubeapi
 
 ROUTE = "/v1/kubernetes/policy"
@@ -50,6 +54,21 @@ def setup(meshctl, daemon, programs, booted, url, tmp_path):
 def test_the_manifest_is_the_same_in_yaml_and_json(meshctl):
     listed = json.loads(meshctl("kubernetes", "manifest", "--json").stdout)["items"]
     assert list(yaml.safe_load_all(meshctl("kubernetes", "manifest").stdout)) == listed
+
+
+def test_setup_and_the_watcher_accept_a_ca_without_key_usage(setup, folder, url, monkeypatch):
+    def as_in_python_313(create=ssl.create_default_context, **options):
+        context = create(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    async def status():
+        async with httpx.AsyncClient(transport=api.https(folder / "ca.crt")) as client:
+            return (await client.get(url, headers={"Authorization": "Bearer the-token"})).status_code
+
+    monkeypatch.setattr(ssl, "create_default_context", as_in_python_313)
+    assert setup().exit_code == 0
+    assert trio.run(status) == 200
 
 
 def test_setup_keeps_the_token_from_the_daemon_and_teardown_undoes_it(setup, meshctl, daemon, folder, url):
