@@ -193,6 +193,23 @@ def test_the_installer_leaves_devices_alone_whose_advertisements_another_program
     assert learner.advice() == []
 
 
+@pytest.mark.long
+def test_the_installer_does_not_make_a_router_accept_advertisements(addressed):
+    addressed.set("all/forwarding", 1)
+    assert addressed.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == ""
+
+
+def test_an_upgrade_does_not_turn_advertisements_back_on(netns, tmp_path):
+    key = "net/ipv6/conf/lo/accept_ra"
+    netns.run("sysctl", "-w", f"{key}=0")
+    (tmp_path / "89-meshd-accept-ra.conf").write_text(f"{key} = 2\n")
+    (tmp_path / "90-meshd.conf").touch()
+    netns.run(
+        "unshare", "--mount", "sh", "-c", APPLY, "sh", str(tmp_path), str(ROOT / "systemd/apply-sysctl")
+    )
+    assert netns.run("sysctl", "-n", key).stdout == "0\n"
+
+
 def test_a_host_without_advertisements_gets_no_lines(netns):
     assert (
         subprocess.run(
