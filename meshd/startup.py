@@ -33,7 +33,7 @@ from meshd.errors import ConfigError, Expelled, StateError
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
 from meshd.features.hosts.seeds import FIRST_S, Seeds
-from meshd.model import Address, Forgotten, HostId, Kind, MemberFacts
+from meshd.model import HOST_NETNS, Address, Attachment, Forgotten, HostId, Kind, MemberFacts
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster, Drivers, cluster_id
 from meshd.system.agent.diskwriter import DiskWriter
@@ -43,6 +43,7 @@ from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.streams import Streams
 from meshd.system.agent.tunnels import Tunnels
 from meshd.system.agent.watchdog import Watchdog
+from meshd.system.kernel import interfaces
 from meshd.system.kernel.host.underlay import Underlay
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink.watch import Watch
@@ -168,7 +169,7 @@ def connect(
     writer.reserve_space()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, clock=Clock(),
-        events=EventBus(time.time), entropy=os.urandom, boot_id=boot_id(),
+        events=EventBus(time.time), entropy=os.urandom, boot_id=current_boot(host.store),
         mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
         operator=host.operator, former_operators=host.former_operators, bound=place.bound, kernel=namespace,
         tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
@@ -306,6 +307,21 @@ def read(path: str) -> str:
 def boot_id() -> str:
     """Return the kernel's unique id for this boot."""
     return read("/proc/sys/kernel/random/boot_id")
+
+
+def current_boot(store: Store) -> str:
+    """Return the id under which this boot's attachments are recorded. Raises KernelError.
+
+    On a host that is itself a container, the id can change without a reboot: systemd 252 shows the unit the
+    machine's id, and 257 the container's. No reboot has happened if an endpoint's veth still exists.
+    """
+    shown = boot_id()
+    bodies = (item.body for item in store.live(Kind.ATTACHMENT))
+    attached = [each for each in bodies if isinstance(each, Attachment) and each.netns_cookie != HOST_NETNS]
+    if not attached or any(each.boot_id == shown for each in attached):
+        return shown
+    devices = set(interfaces.names().values())
+    return next((each.boot_id for each in attached if each.host_if in devices), shown)
 
 
 def machine_id() -> str:

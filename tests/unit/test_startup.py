@@ -26,7 +26,7 @@ from meshd.features.hosts import duplicate_id
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import seeds
 from meshd.messages import Query
-from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
+from meshd.model import HOST_NETNS, Address, Attachment, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
 from meshd.system.agent.streams import FAILURES
 from meshd.system.kernel.firewall.openings import Edit
 from meshd.system.kernel.netlink.watch import KernelEvent
@@ -44,6 +44,14 @@ pytestmark = pytest.mark.usefixtures("inline_threads")
 def test_a_small_file_is_read_without_its_line_end_and_a_missing_one_is_empty(tmp_path):
     (tmp_path / "id").write_text("abc\n")
     assert [startup.read(str(tmp_path / name)) for name in ("id", "none")] == ["abc", ""]
+
+
+@pytest.mark.parametrize(
+    ("device", "cookie", "boot"), [("lo", 7, "recorded"), ("mh01234567", 7, "b"), ("lo", HOST_NETNS, "b")]
+)
+def test_a_new_boot_id_is_no_reboot_while_a_containers_device_exists(server, device, cookie, boot):
+    server.load((Kind.ATTACHMENT, Attachment("recorded", cookie, "", "eth0", device, "mp01234567")))
+    assert startup.current_boot(server.load().store) == boot
 
 
 def test_the_first_key_makes_the_clusters_secret_and_the_operators_file_is_needed_once(server):
