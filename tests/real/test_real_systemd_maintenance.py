@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 from booted import WRITABLE_CGROUPS, BootedLan, wait_for
-from bootedmesh import NEXT, VERSION, ask, form, install, released_deb, wait_ready
+from bootedmesh import NEXT, VERSION, ask, form, install, main_pid, released_deb, wait_ready
 from realdocker import image
 
 from meshctl.namespaces.netns import inside
@@ -44,7 +44,7 @@ def prepare(host):
 @pytest.fixture
 def host(packages, tmp_path):
     """A host with the Docker container api, and the namespace db, whose name Docker does not know."""
-    lan = BootedLan(1, ["docker.io", "dnsmasq-base"], prepare)
+    lan = BootedLan(1, ["docker.io", "dnsmasq-base", "needrestart", "wireguard-go"], prepare)
     try:
         (host,) = lan.hosts
         host.put(image(tmp_path), "/root/image.tar")
@@ -141,6 +141,17 @@ def test_docker_and_other_containers_keep_their_names_while_meshd_restarts(host,
         assert resolver_of(host, "api")("example.org") == OUTSIDE
         host.sh("systemctl start meshd")
     wait_for("the old helpers to exit", lambda: helpers(host) == 1, SOON_S)
+
+
+def test_needrestart_restarts_the_daemon_without_disturbing_names_or_clients(host):
+    host.sh("meshctl client add blue phone")
+    daemon, clients = main_pid(host), host.sh("systemctl show -p MainPID meshd-clients")
+    host.sh("python=$(realpath /usr/bin/python3); cp $python $python.new; mv $python.new $python")
+    with never_denied(host, "api", "db"):
+        host.sh("needrestart -l -r a")
+    assert main_pid(host) != daemon
+    assert host.sh("systemctl show -p MainPID meshd-clients") == clients
+    wait_for("the old helper to exit", lambda: "docker-names" not in host.sh("needrestart -l -b"), SOON_S)
 
 
 def test_docker_containers_keep_their_names_in_a_rollback_and_the_upgrade_after_it(host, packages):

@@ -3,12 +3,14 @@ and gone. The main commands must work from a wheel as they do from the Debian pa
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import conda
 import pytest
 from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, install, main_pid, wait_in_sync, wait_ready
@@ -69,6 +71,14 @@ def install_wheel(host: BootedHost) -> None:
         host.sh(f"cd {WHEELS}; export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; {line}")
 
 
+def use_python(host: BootedHost, version: str) -> None:
+    """Make python3 a version that neither Debian 12 nor 13 has."""
+    shutil.copytree(conda.install("python", f"python={version}"), host.root / "opt/python", symlinks=True)
+    host.sh(
+        f"ln -sf /opt/python/bin/python{version} /usr/bin/python3; python3 -m compileall -q /usr/lib/meshd"
+    )
+
+
 COMMANDS = {
     "meshctl trace web api --port 8000 || true": "127.0.0.1",
     "meshctl run blue -- ping -c 1 -w 20 api": "1 received",
@@ -88,7 +98,7 @@ SETTINGS = r"[docker]\nsync_networks = true\n[acceleration]\nenabled = true\n"
 
 
 @pytest.mark.parametrize("host", [("docker.io", "wireguard-go")], indirect=True, ids=["docker"])
-@pytest.mark.parametrize("source", ["wheel", "package"])
+@pytest.mark.parametrize("source", ["wheel", "package", "package-python3.12", "package-python3.14"])
 def test_the_main_commands_work_however_meshd_was_installed(
     host: BootedHost, source: str, packages: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -96,6 +106,8 @@ def test_the_main_commands_work_however_meshd_was_installed(
         wait_for(f"{script} to show {text}", lambda: text in host.sh(script, check=False), 2 * UNIT_S)
 
     install_wheel(host) if source == "wheel" else install(host, packages[VERSION])
+    if python := source.partition("python")[2]:
+        use_python(host, python)
     host.put(image(tmp_path), "/root/image.tar")
     host.sh(f"meshctl init; printf '{SETTINGS}' >>/etc/meshd/meshd.toml; meshctl reload")
     host.sh("meshctl network create blue; docker import /root/image.tar box")
@@ -108,6 +120,8 @@ def test_the_main_commands_work_however_meshd_was_installed(
         said = host.sh(f"exec 2>&1; cd /root; {script}")
         assert expected in said, script
         assert not re.search("No module named|Traceback|could not be inspected", said), script
+    if python:
+        assert host.sh(f"readlink /proc/{main_pid(host)}/exe") == f"/opt/python/bin/python{python}\n"
     host.sh("meshctl uninstall --purge" if source == "wheel" else "apt-get purge -y meshd")
     assert "meshd" not in host.sh("docker network ls")
 

@@ -20,8 +20,8 @@ def unpack(release: str, *packages: str) -> Path:
         with locked(index.name):
             (index / "lists/partial").mkdir(parents=True, exist_ok=True)
             (index / "sources.list").write_text(f"{apt_source(release)}\n")
-            call(*_apt(index), "update", "--error-on=any", timeout=DOWNLOAD_S)
-            call(*_apt(index), "download", *packages, cwd=downloads, timeout=DOWNLOAD_S)
+            call(*apt(index), "update", "--error-on=any", timeout=DOWNLOAD_S)
+            call(*apt(index), "download", *packages, cwd=downloads, timeout=DOWNLOAD_S)
         for package in downloads.glob("*.deb"):
             call("dpkg-deb", "--extract", package, folder)
         shutil.rmtree(downloads)
@@ -53,12 +53,14 @@ def _name(release: str, *words: str) -> str:
     return f"{release}-{words[0]}-{hashlib.sha256(' '.join(words).encode()).hexdigest()[:8]}"
 
 
-def _apt(index: Path) -> list[str]:
+def apt(index: Path, status: str = "/dev/null") -> list[str]:
+    """Return an apt-get that keeps its files in ``index``. The file ``status`` lists the installed packages."""
     settings = {
         "Dir::Etc::sourcelist": index / "sources.list",
         "Dir::Etc::sourceparts": "-",
         "Dir::State::lists": index / "lists",
-        "Dir::State::status": "/dev/null",
+        "Dir::State::status": status,
+        "Dir::State::extended_states": index / "extended_states",
         "Dir::Cache": index,
         "Acquire::Languages": "none",
         "APT::Sandbox::User": "root",  # apt's own user cannot write to root's cache folder

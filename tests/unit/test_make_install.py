@@ -39,3 +39,10 @@ def test_an_interpreter_that_the_unit_cannot_reach_is_refused(tmp_path):
     tmp_path.chmod(0o700)
     private = shutil.copy(Path(sys.executable).resolve(), tmp_path)
     assert f"the unit's user cannot run {private}" in refusal(tmp_path, private)
+
+
+def test_an_old_nft_is_refused(tmp_path, monkeypatch):
+    (tmp_path / "nft").write_text("#!/bin/sh\necho nftables v1.0.2\n")
+    (tmp_path / "nft").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    assert "needs nftables 1.0.6 or later, but this host has 1.0.2" in refusal(tmp_path, "python3")

@@ -48,6 +48,8 @@ PLACES = {
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
     # This file goes into /etc, because NetworkManager does not read /usr/local.
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
+    # The Debian package owns meshd.conf in this directory.
+    "meshd.needrestart.conf": "etc/needrestart/conf.d/meshd-local.conf",
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (not a temporary file)
     "meshd.modules.conf": f"{LIBRARY}/modules-load.d/meshd.conf",
@@ -58,8 +60,6 @@ ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of syste
 # This symlink makes docker.service start the socket unit that answers Docker's requests while meshd is down.
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
-# The network managers, which are reloaded so that they read meshd's drop-in files.
-MANAGERS = ("systemd-networkd.service", "NetworkManager.service")
 # The arguments for `pip install` that error hints suggest, since meshd is on no package index.
 SOURCES = "WHEEL, a checkout directory or git+URL"
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
@@ -132,6 +132,11 @@ def _check(scripts: Path, root: Path) -> None:
             "use a Python (3.11 or later) and a directory that all users can read: "
             f"/usr/bin/python3 -m venv --clear /opt/meshd; /opt/meshd/bin/pip install {SOURCES}",
         )
+    if root == Path("/") and (too_old := _run_script("check-nft")):
+        raise Failed(
+            f"{too_old[0]}; nothing was changed",
+            "upgrade nftables, or the distribution: Debian 12 and Ubuntu 24.04 are new enough",
+        )
 
 
 def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
@@ -177,7 +182,7 @@ def _quote_for_unit(program: Path) -> str:
 
 
 def _run_script(name: str) -> list[str]:
-    """Run one of the shell scripts that the Debian package also uses, and return the lines that it prints."""
+    """Run one of the shell scripts that other installers also use, and return the lines that it prints."""
     command = ["/bin/sh", str(units_directory() / name)]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
@@ -197,6 +202,5 @@ def _apply() -> None:
         warn(line)
     if systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint=hint)
-        systemd.call("systemctl", "restart", "systemd-modules-load.service", hint=hint)
-        for manager in filter(systemd.is_active, MANAGERS):
-            systemd.call("systemctl", "reload-or-restart", manager, hint=hint)
+        for line in _run_script("load-drop-ins"):
+            warn(line)

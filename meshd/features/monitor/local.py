@@ -1,16 +1,19 @@
 """Polls for faults on this host that cause no kernel event, or that meshd must report but not repair.
 
-The faults are a full conntrack table, a change of the forwarding sysctls, and a container whose interface is
-down or has lost its address or MAC.
+The faults are a full conntrack table, a change of the forwarding sysctls, a systemd-networkd that manages
+meshd's devices, and a container whose interface is down or has lost its address or MAC.
 """
 
 import itertools
 import math
 import os
+import socket
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from meshd import shell
-from meshd.alarms import AlarmKind
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.objects import PeerDevice
@@ -19,6 +22,7 @@ from meshd.system.agent.cluster import Cluster
 
 CONNTRACK_FULL = AlarmKind("conntrack-full", check="conntrack")
 BROKEN_ENDPOINT = AlarmKind("broken-endpoint", check="endpoints")
+NETWORKD = AlarmKind("networkd", check="network manager")
 FULL = 0.99  # conntrack counts as full at this fraction; entries keep expiring, so it rarely reaches 100%
 # Reading one container's interface takes three netlink requests. To limit the idle daemon's CPU use, the
 # endpoints are inspected in batches, with a pause between batches.
@@ -26,6 +30,7 @@ BATCH = 8  # the smallest batch, and the most endpoints that occupy the kernel t
 BATCH_EVERY_S = 30.0
 PASS_S = 300.0  # batches grow so that every endpoint is inspected within this time
 SYSCTLS = "/proc/sys/net"
+NETWORKD_STATE = Path("/run/systemd/netif")
 
 
 def conntrack_limit(count: int, most: int) -> str:
@@ -55,6 +60,7 @@ class LocalChecks:
             cluster.alarms.report(CONNTRACK_FULL(summary, remedy=shell.command("sysctl", "-w", setting)))
         else:
             cluster.alarms.clear(CONNTRACK_FULL)
+        cluster.alarms.update(NETWORKD, self._networkd_alarm())
         if not cluster.attachments and not self._faults and not thorough:
             return
         known = cluster.forwarding
@@ -62,6 +68,26 @@ class LocalChecks:
         if thorough or (known is not None and (known.v4, known.v6) != now):
             cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
         await self._check_endpoints(thorough=thorough)
+
+    def _networkd_alarm(self) -> Alarm | None:
+        """Check whether systemd-networkd manages the devices of a few endpoints.
+
+        It does if another of its files matches them, and the installer could not reload it safely.
+        """
+        cluster = self._cluster
+        if not cluster.attachments or not (NETWORKD_STATE / "state").exists():
+            return None
+        devices = set()
+        for id_, attachment in itertools.islice(cluster.attachments.items(), BATCH):
+            if endpoint := cluster.endpoints.get(id_):
+                devices |= {attachment.host_if, names.bridge(endpoint.network), names.vxlan(endpoint.network)}
+        if managed := sorted(filter(_is_managed_by_networkd, devices)):
+            return NETWORKD(
+                f"systemd-networkd manages meshd's device {managed[0]}, which can disconnect containers",
+                "have it read 00-meshd.network; this also reconfigures interfaces whose files have changed",
+                remedy="networkctl reload",
+            )
+        return None
 
     async def _check_endpoints(self, *, thorough: bool) -> None:
         cluster = self._cluster
@@ -134,6 +160,13 @@ class LocalChecks:
         if at.host_if.startswith(names.VETH) and found.mac != endpoint.mac and not at.allow:
             return f"{called} does not have its MAC {text_mac(endpoint.mac)}"
         return ""
+
+
+def _is_managed_by_networkd(device: str) -> bool:
+    with suppress(OSError):  # there is no such device, or networkd has not seen it
+        state = (NETWORKD_STATE / f"links/{socket.if_nametoindex(device)}").read_bytes()
+        return b"\nNETWORK_FILE=" in state
+    return False
 
 
 def _sysctl(name: str) -> int:

@@ -29,7 +29,16 @@ def meshctl(meshctl, programs, booted):
 
 def test_all_texts_come_with_the_wheel():
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    names = {*PLACES, "accept-ra", "apply-sysctl", "check-docker", "forget", "release-docker"}
+    names = {
+        *PLACES,
+        "accept-ra",
+        "apply-sysctl",
+        "check-docker",
+        "check-nft",
+        "forget",
+        "load-drop-ins",
+        "release-docker",
+    }
     assert wheel["force-include"] == {f"systemd/{name}": f"meshctl/units/{name}" for name in names}
     left_out = {"deb", "install", "version"}
     assert {path.name for path in (ROOT / "systemd").iterdir()} == names | left_out

@@ -33,6 +33,7 @@ CLONE_FS, CLONE_NEWNS, CLONE_NEWNET, MS_REC, MS_PRIVATE = 0x200, 0x20000, 0x4000
 TEXTS = install.units_directory()
 ACCEPT_RA = "usr/local/lib/sysctl.d/89-meshd-accept-ra.conf"
 UNITS = "usr/local/lib/systemd/system"
+CHECK_NFT = f"/bin/sh {TEXTS}/check-nft"
 APPLIED = [
     f"/bin/sh {TEXTS}/accept-ra",
     "systemd-sysusers meshd.conf",
@@ -99,19 +100,20 @@ def installed(meshctl, programs, tmp_path, daemon):
     daemon.answers["GET /v1/members"] = (200, MEMBERS)
 
 
-def test_install_has_systemd_and_the_network_managers_that_run_read_what_it_wrote(meshctl, programs):
-    programs.answers["systemctl is-active --quiet systemd-networkd.service"] = (3, "", "")
+def test_install_has_the_system_read_what_it_wrote_and_passes_on_warnings(meshctl, programs):
+    load = f"/bin/sh {TEXTS}/load-drop-ins"
+    programs.answers[load] = (0, "NetworkManager was not reloaded\n", "")
     done = meshctl("install")
-    assert (done.exit_code, done.stderr) == (0, "")
-    assert done.stdout.startswith("wrote 29 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
-    assert programs.called == [
-        *APPLIED,
-        "systemctl daemon-reload",
-        "systemctl restart systemd-modules-load.service",
-        "systemctl is-active --quiet systemd-networkd.service",
-        "systemctl is-active --quiet NetworkManager.service",
-        "systemctl reload-or-restart NetworkManager.service",
-    ]
+    assert (done.exit_code, done.stderr) == (0, "warning: NetworkManager was not reloaded\n")
+    assert done.stdout.startswith("wrote 30 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert programs.called == [CHECK_NFT, *APPLIED, "systemctl daemon-reload", load]
+
+
+def test_install_refuses_an_old_nft_before_it_writes_anything(meshctl, programs, tmp_path):
+    programs.answers[CHECK_NFT] = (0, "nft is too old\n", "")
+    done = meshctl("install")
+    assert (done.exit_code, done.stderr.splitlines()[0]) == (1, "error: nft is too old; nothing was changed")
+    assert not (tmp_path / UNITS).exists()
 
 
 def test_each_text_is_where_its_reader_looks(meshctl, within):
@@ -121,6 +123,7 @@ def test_each_text_is_where_its_reader_looks(meshctl, within):
         "/usr/local/lib/systemd/network/00-meshd.network",
         "/usr/local/lib/systemd/network/00-meshd.link",
         "/etc/NetworkManager/conf.d/meshd.conf",
+        "/etc/needrestart/conf.d/meshd-local.conf",
         "/usr/local/lib/sysusers.d/meshd.conf",
         "/usr/local/lib/tmpfiles.d/meshd.conf",
         "/usr/local/lib/modules-load.d/meshd.conf",
@@ -140,7 +143,7 @@ def test_install_does_without_systemd_and_without_a_setting_that_the_kernel_refu
     booted.rmdir()
     programs.answers |= {APPLIED[0]: (1, "", ""), APPLIED[3]: (1, "", "read-only\n")}
     done = meshctl("install")
-    assert (done.exit_code, programs.called) == (0, APPLIED)
+    assert (done.exit_code, programs.called) == (0, [CHECK_NFT, *APPLIED])
     assert (
         done.stderr
         == f"warning: {APPLIED[3]}: read-only; meshctl status shows what is missing on this host\n"
@@ -211,7 +214,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 29 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
+    assert done.stdout == "removed 30 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
@@ -250,7 +253,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 31 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 32 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
@@ -362,15 +365,6 @@ def test_the_servers_behind_a_local_resolver_are_found_where_it_writes_them(with
     make(tmp_path / "etc/resolv.conf", "nameserver 127.0.0.53\n")
     make(tmp_path / place, "nameserver 192.0.2.53\n")
     assert within(resolver.container_resolv_conf) == "nameserver 192.0.2.53\n"
-
-
-def test_install_again_mends_one_text_and_tells_both_network_managers(installed, meshctl, programs, tmp_path):
-    (tmp_path / UNITS / "meshd.socket").unlink()
-    assert meshctl("install").stderr == ""
-    assert [line.split()[-1] for line in programs.called if "reload-or-restart" in line] == [
-        "systemd-networkd.service",
-        "NetworkManager.service",
-    ]
 
 
 def test_uninstall_stops_the_units_that_are_there(installed, meshctl, programs, tmp_path):
