@@ -157,3 +157,10 @@ def test_a_purge_empties_a_state_folder_that_is_mounted_and_goes_on(netns, tmp_p
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (0, "removed 2 files; nothing is left\n"), done.stderr
     assert not after.exists()
+
+
+def test_a_purge_warns_if_nft_crashes(netns, tmp_path):
+    (tmp_path / "nft").write_text("#!/bin/sh\nexit 139\n")
+    (tmp_path / "nft").chmod(0o755)
+    done = netns.run("env", f"PATH={tmp_path}:/usr/bin:/bin", "sh", "-e", str(SCRIPT))
+    assert "meshd's firewall rules stay until the next boot" in done.stderr
