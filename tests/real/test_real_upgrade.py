@@ -23,9 +23,9 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-OLDEST_ROLLBACK = "ffeedbf2"
+PREVIOUS = "5d646a5f"
 """CI tests the upgrade from this release and the rollback to it, without the Debian package."""
-ROLLBACKS = (OLDEST_ROLLBACK, "30fb2b0d")
+ROLLBACKS = ("ffeedbf2", PREVIOUS)
 RELEASES = ("564cdd5", "a2fc07c", "a8b0113", *ROLLBACKS)
 BLUE = "blue"
 NETWORKS = {
@@ -85,9 +85,7 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 
 
 @pytest.fixture(
-    params=[
-        pytest.param(each, marks=pytest.mark.ci) if each == OLDEST_ROLLBACK else each for each in RELEASES
-    ]
+    params=[pytest.param(each, marks=pytest.mark.ci) if each == PREVIOUS else each for each in RELEASES]
 )
 def released(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Released]:
     with released_package(lab, request.param) as package:
