@@ -122,7 +122,7 @@ def bare(host: BootedHost) -> None:
     for name in [each["ifname"] for each in json.loads(wires.ip("-n", host.ns, "-j", "link"))]:
         if name in ("eth0", "eth1"):
             wires.batch(host.ns, [f"addr flush dev {name}", f"link set {name} nomaster down"])
-        elif name != "lo":
+        elif name not in ("lo", "mpresolved"):  # the latter is deleted with its peer
             wires.batch(host.ns, [f"link delete {name}"])
     wires.batch(host.ns, ["link set eth1 up", f"addr add {second(host)} dev eth1"])
 
