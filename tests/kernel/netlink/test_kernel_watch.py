@@ -20,6 +20,7 @@ from meshd.core.plan.changes.ops import (
     DelRoute,
     PutElement,
     PutFdb,
+    PutLink,
     PutNeigh,
     PutRoute,
     SetFirewall,
@@ -215,6 +216,12 @@ def test_a_containers_end_of_a_veth_pair_is_told_only_as_a_change_of_carrier(hos
     for state in ("up", "down"):
         found = observe(host, functools.partial(switch, state))
         assert [event.what for event in found if event.name.startswith(names.VETH)] == ["carrier"]
+
+
+def test_the_carrier_is_told_when_we_set_a_port_up_again(host):
+    ip_batch(host, f"link set {PEER} up", f"link set {host_end(0).name} down")
+    found = observe(host, lambda: host.kernel.apply([PutLink(host_end(0))]))
+    assert ("carrier", host_end(0).name) in [(event.what, event.name) for event in found]
 
 
 NOISE = [

@@ -81,3 +81,18 @@ def test_the_kernel_returns_to_its_former_state(host, devices, command):
         os.kill(host.pid, signal.SIGCONT)
     kernelstate.wait_restored(host.ns, before, NOTICED_S)
     host.wait_in_sync()
+
+
+def test_a_backend_is_ready_again_after_a_late_repair_of_its_port(host):
+    host.stop()
+    host.start()
+    (web,) = (each for each in host.get("endpoints") if (each["name"], each["network"]) == ("web1", "front"))
+
+    def set_down():
+        host.run("ip", "link", "set", f"mh{web['id'][:8]}", "down")
+        return any(each["kind"] == "kernel-fight" for each in host.events())
+
+    wait_for("the daemon to back off", NOTICED_S, set_down)
+    set_down()
+    wait_for("the repair", NOTICED_S, lambda: host.get("diff")["in_sync"])
+    wait_for("a ready backend", NOTICED_S, lambda: "1/1" in host.meshctl("service", "ls").stdout)

@@ -321,10 +321,12 @@ class Watch:
             self._devices[seen.ifindex] = seen
             if names.is_ours(seen.name):
                 self._ours.add(seen.ifindex)
+            toggled = before is not None and (before.flags ^ seen.flags) & linkdump.IFF_LOWER_UP
+            if toggled and seen.name.startswith(names.VETH) and seen.ifindex in self._ours:
+                # This is a separate event, so that it also arrives if meshd itself has set the port up.
+                self._queue.append(KernelEvent("carrier", seen.ifindex, seen.name))
             if before is not None and self._visible(before) == self._visible(seen):
-                toggled = (before.flags ^ seen.flags) & linkdump.IFF_LOWER_UP
-                is_port = seen.name.startswith(names.VETH) and seen.ifindex in self._ours
-                return KernelEvent("carrier", seen.ifindex, seen.name) if toggled and is_port else None
+                return None
         if before is not None and _lost_its_name(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
