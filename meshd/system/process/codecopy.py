@@ -23,11 +23,13 @@ PACKAGES = (
 )  # fmt: skip
 """The packages of which the daemon may import a module late. It loads their extension modules at start-up."""
 
-_UNUSED = (
-    "_codecs_", "_curses", "_pydecimal", "_pyio", "_pyrepl", "_tkinter", "distutils", "doctest", "ensurepip",
-    "idlelib", "lib2to3", "mailbox", "pdb", "pydoc", "tkinter", "turtle", "xml",
+STANDARD = (
+    "_asyncio", "_compression", "_sqlite3", "_ssl", "asyncio", "calendar", "compression", "concurrent",
+    "difflib", "email", "encodings.idna", "encodings.punycode", "gzip", "html", "http", "logging",
+    "mimetypes", "mmap", "multiprocessing", "pkgutil", "pprint", "quopri", "socketserver", "sqlite3", "ssl",
+    "stringprep", "tarfile", "tempfile", "timeit", "unicodedata", "unittest", "urllib", "wsgiref",
 )  # fmt: skip
-"""The name prefixes of the standard library's large parts that the daemon never imports."""
+"""The parts of the standard library that they import late. Copying all of it would slow down each start."""
 
 FOLDER = "/var/tmp"  # noqa: S108 - unlike /tmp, it is on a disk
 _SKIPPED_FOLDERS = ("__pycache__", "_tests", "_tools", "test")
@@ -65,9 +67,8 @@ class _Finder:
 
     def _write(self) -> None:
         offset = 0
-        standard = [name for name in sys.stdlib_module_names if not name.startswith(_UNUSED)]
         with open(self._file, "wb", buffering=1 << 18, closefd=False) as copy:
-            for name, path in _files([*self._packages, *standard]):
+            for name, path in _files([*self._packages, *STANDARD]):
                 if name not in sys.modules:
                     size = copy.write(_bytecode_or_source(path) if path.endswith(".py") else _read(path))
                     self._entries[name] = _Entry(path, offset, size)
@@ -109,7 +110,7 @@ class _Loader(SourceFileLoader):
 
 
 def _files(names: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and file of these top-level modules and all modules below them, if they have files."""
+    """Yield the name and file of these modules and all modules below them, if they have files."""
     for spec in filter(None, map(importlib.util.find_spec, names)):
         if spec.submodule_search_locations:
             yield from _modules(spec.name, spec.submodule_search_locations[0])

@@ -63,13 +63,19 @@ def test_the_copy_is_kept_in_memory_if_the_disk_fails(package, monkeypatch, file
 
 
 WITHOUT_STANDARD_LIBRARY = """
+import meshd.__main__
+from meshd.system.process import codecopy, imports
+with imports.sparingly():
+    import meshd.daemon
 import os, shutil, sys
-from meshd.system.process import codecopy
 codecopy.install()
 assert os.__file__.startswith(sys.argv[1])
 shutil.rmtree(sys.argv[1])
 
-import difflib, prometheus_client, pyroute2, ssl, tarfile
+for name, _ in codecopy._files(["meshd"]):
+    if "kubewatch" not in name:  # a separate program
+        __import__(name)
+import prometheus_client, pyroute2, ssl
 print(ssl.create_default_context().check_hostname, "bücher".encode("idna"))
 """
 
