@@ -83,7 +83,8 @@ def network() -> None:
     "--mtu",
     type=MTU,
     metavar="BYTES",
-    help="Maximum packet size.  [default: the largest that fits the physical network]",
+    help="Maximum packet size.  [default: the largest that fits the physical network, "
+    "but no jumbo frames with --encrypted]",
 )
 @click.option(
     "--vni",

@@ -70,6 +70,9 @@ def plan_mtu(
     bridge network gets its own host's underlay MTU, so that outgoing packets are not fragmented. A larger one
     is allowed there, because traffic may stay on the bridge. Hosts whose underlay MTU is unknown (0) are
     ignored.
+
+    An encrypted overlay gets jumbo frames only if they are ``wanted``, because a host may join it later
+    across the internet, and a network's MTU never changes.
     """
     told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
     rooms = [_mtu_available(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
@@ -86,10 +89,19 @@ def plan_mtu(
         raise BadRequest(
             f"mtu {room} is too small: {needs}, but {why}", _raise_mtu_hint(driver, lacking, ipv6=ipv6)
         )
-    mtu = room if wanted is None else wanted
+    default = room
+    if encrypted:
+        overheads = (
+            overlay_overhead(config.MTU_DEFAULT, facts.vtep, encrypted=True)
+            for facts in told
+            if facts.underlay_mtu
+        )
+        default = min(room, config.MTU_DEFAULT - max(overheads, default=usual))
+    mtu = default if wanted is None else wanted
     if driver == "overlay" and mtu > room:
-        raise BadRequest(f"mtu {wanted} does not fit: {why}", f"the maximum is {room}; omit --mtu to use it")
-    omit = "omit --mtu to use the largest MTU that the underlay supports"
+        hint = f"the maximum is {room}; omit --mtu to use {'it' if default == room else default}"
+        raise BadRequest(f"mtu {wanted} does not fit: {why}", hint)
+    omit = "omit --mtu to use an MTU that the underlay supports"
     if mtu > MTU_MAX:
         raise BadRequest(f"mtu {mtu} is above {MTU_MAX}", omit)
     if mtu < least:

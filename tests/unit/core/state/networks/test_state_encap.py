@@ -184,7 +184,7 @@ def test_what_just_fits_is_allowed():
             576,
             False,
             "needs 576",
-            "omit --mtu to use the largest MTU that the underlay supports",
+            "omit --mtu to use an MTU that the underlay supports",
         ),
     ],
 )

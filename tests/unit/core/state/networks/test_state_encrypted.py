@@ -2,8 +2,10 @@
 
 import pytest
 
+from meshd.core.state.networks.encap import plan_mtu
 from meshd.core.state.networks.encrypted import overlay_needs, overlay_overhead, tunnel_room
 from meshd.core.state.networks.request import normalise_switches
+from meshd.model import HostFacts
 
 V4, V6 = bytes(4), bytes(16)
 
@@ -39,3 +41,12 @@ def test_the_option_has_one_spelling_in_records(said, meant):
 
 def test_a_packet_needs_room_for_wireguards_padding():
     assert [overlay_needs(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [1484, 1500, 1500]
+
+
+@pytest.mark.parametrize(
+    ("underlay", "address", "wanted", "mtu"),
+    [(9000, V4, None, 1370), (9000, V6, None, 1338), (1420, V4, None, 1290), (9000, V4, 8858, 8858)],
+)
+def test_an_encrypted_network_gets_jumbo_frames_only_on_request(underlay, address, wanted, mtu):
+    hosts = {b"a": HostFacts(name="a", vtep=address, vxlan_port=4789, underlay_mtu=underlay, routes=())}
+    assert plan_mtu("overlay", wanted, ipv6=False, creator=b"a", hosts=hosts, encrypted=True) == mtu
