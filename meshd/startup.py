@@ -116,7 +116,7 @@ async def find_place(
 ) -> Sockets:
     """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
     me, store = host.who.host, host.store
-    seeds = Seeds(settings.gossip.seeds)
+    seeds = Seeds([*settings.gossip.seeds, *founding.read(Path(settings.gossip.keyring)).extra_names])
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
         await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
     want = ownaddress.address_criteria(store, me, settings.gossip.bind, seeds.addresses)

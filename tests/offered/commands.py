@@ -13,7 +13,7 @@ from meshctl.errors import CommandError
 from tests.offered import lists
 
 EXAMPLES: dict[str, tuple[str, ...]] = {
-    "address:port": ("127.0.0.1:8080", "[::1]:0"),
+    "address[:port]": "192.0.2.1", "address:port": ("127.0.0.1:8080", "[::1]:0"),
     "address|interface": ("192.0.2.1",), "cidr": ("10.1.0.0/20", "fd00::/64"), "directory": ("/",), "duration": ("60s", "5m"),
     "file": ("a.tgz",), "filename": ("-",), "url": ("https://192.0.2.1:6443",),
     "ifname": ("eth1",), "integer": ("1",), "ip": ("10.1.0.5", "fd00::5"), "key=value": ("a=b", "a"),

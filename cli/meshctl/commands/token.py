@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import math
+from collections.abc import Sequence
 
 import click
 
@@ -12,7 +13,10 @@ from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION
 from meshctl.report import note, warn
-from meshctl.setup.token import PREFIX, Token, decode, encode, from_daemon
+from meshctl.setup.files import seed
+from meshctl.setup.ownaddress import is_private
+from meshctl.setup.publicaddress import ADDRESS, FOR_OTHER_SITES, resolved_seeds, with_addresses
+from meshctl.setup.token import PREFIX, Token, address_and_port, decode, encode, from_daemon
 from meshctl.table import first_few, moment, printable
 
 ID_DIGITS = 8
@@ -37,34 +41,57 @@ TOKENS = Listing(
     metavar="TIME",
     help="Create a token that expires after this time, such as 30m or 24h.",
 )
+@click.option(
+    "--address",
+    "addresses",
+    type=ADDRESS,
+    multiple=True,
+    help="Public IP address or DNS name at which hosts at other sites reach this host. Repeatable.",
+)
 @click.pass_context
-def token(ctx: click.Context, once: bool, expires: float | None) -> None:
+def token(
+    ctx: click.Context, once: bool, expires: float | None, addresses: Sequence[tuple[str, int | None]]
+) -> None:
     """Print a token that lets other hosts join the cluster. Keep it secret.
 
     Without options, this prints the shared token, which contains the ring key. With --once or --expires, the
     token has its own key, and this host must be running when another host joins with it. Rotating the ring
     key or expelling a host invalidates all tokens.
+
+    Use --address if this host has only a private address on its interface, as in most clouds or behind a
+    router that forwards ports. It changes nothing on this host.
     """
     own_key = once or expires is not None
     if ctx.invoked_subcommand is not None:
-        if own_key:
-            raise WrongUsage("--once and --expires apply only when creating a token", "meshctl token --help")
+        if own_key or addresses:
+            what = "--address applies" if addresses else "--once and --expires apply"
+            raise WrongUsage(f"{what} only when creating a token", "meshctl token --help")
         return
     client = ctx.obj.client
-    hidden = own_key and any(each.get("self") and each.get("behind_nat") for each in client.get("members"))
+    members = client.get("members")
+    port = next((each.get("port") for each in members if each.get("self")), None)
+    if addresses or not own_key:  # this refuses a wrong address before the daemon stores a new key
+        made = with_addresses(from_daemon(client.get("token")), addresses, port)
     if own_key:
         _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
-    else:
-        answer = client.get("token")
-    made = from_daemon(answer)
-    if hidden:
-        warn(
-            f"this host is behind NAT, so the token works only on its LAN ({', '.join(made.seeds)}); "
-            "to join a host elsewhere, create the token on a host that is not behind NAT"
-        )
-    text = encode(made)
-    document = {"token": text, "join": f"meshctl join {text}", "seeds": answer["seeds"], "id": _id_of(made)}
+        made = with_addresses(from_daemon(answer), addresses, port)
+    _warn_if_unreachable(made, members, for_other_site=bool(addresses))
+    text, seeds = encode(made), [*made.seeds, *made.names]
+    document = {"token": text, "join": f"meshctl join {text}", "seeds": seeds, "id": _id_of(made)}
     ctx.obj.emit(document, lambda: [text])
+
+
+def _warn_if_unreachable(made: Token, members: list[Record], *, for_other_site: bool) -> None:
+    """Warn of a token that works only at this site, unless the whole cluster is at this site."""
+    hidden = {seed(each["address"], each["port"]) for each in members if each.get("behind_nat")}
+    seeds = [each for each in resolved_seeds(made) if not address_and_port(each)[0].is_loopback]
+    if not seeds:
+        warn(f"other hosts cannot reach {', '.join(made.seeds)}; set [gossip] bind, and restart meshd")
+    elif (hidden or for_other_site) and all(each in hidden or is_private(each) for each in seeds):
+        warn(
+            f"the token has only private addresses ({', '.join(seeds)}), so it works only on its LAN; "
+            f"to join a host from another site, run this on a member that it can reach: {FOR_OTHER_SITES}"
+        )
 
 
 @token.command("ls")

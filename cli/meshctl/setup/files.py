@@ -40,6 +40,11 @@ class NewFile(NamedTuple):
     text: str
 
 
+def seed(address: str, port: int | None) -> str:
+    """Format ADDRESS:PORT, with an IPv6 address in brackets. The port defaults to GOSSIP_PORT."""
+    return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
+
+
 def configuration(directory: Path, token: "Token", port: int | None, /, **own: str | None) -> list[NewFile]:
     """Return the files keyring, cluster.toml and meshd.toml, in the order in which to write them.
 
@@ -54,7 +59,8 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
             "bind": own["bind"],
             "advertise": own["advertise"],
             "port": None if port == GOSSIP_PORT else port,
-            "seeds": list(token.seeds) or None,
+            # The first seed decides this host's IP version, and a name may have addresses of both.
+            "seeds": [*token.seeds, *token.names] or None,
             "keyring": str(directory.absolute() / "keyring"),
         },
         "pools": {"v6": list(token.v6) or None},
@@ -73,17 +79,18 @@ def _cluster_toml(token: "Token", **seeds: Sequence[str]) -> str:
     return "".join(_lines({key: value or None for key, value in told.items()}))
 
 
-def write_token(keyring: Path, token: "Token", extra_seeds: Sequence[str]) -> None:
+def write_token(keyring: Path, token: "Token", extra: Mapping[str, Sequence[str]]) -> None:
     """Replace the token of a host that is already set up. Raises Failed.
 
     The token's seeds (addresses of members) go into cluster.toml. Seeds in that file tell the daemon to
     rejoin with the token's ring key, although the daemon already has a keyring in its state directory.
+    ``extra`` holds that file's other lists of seeds.
     """
     # Store the cluster's permanent secret in cluster.toml, so that the daemon does not derive it from the
     # ring key. Then, if writing the new keyring fails, the new cluster.toml still works with the old keyring.
     token = token._replace(secret=token.cluster_secret)
     texts = {
-        keyring.with_name("cluster.toml"): _cluster_toml(token, seeds=token.seeds, extra_seeds=extra_seeds),
+        keyring.with_name("cluster.toml"): _cluster_toml(token, seeds=token.seeds, **extra),
         keyring: token.key + "\n",
     }
     _replace(keyring.parent, texts)

@@ -20,7 +20,7 @@ from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
-from meshctl.setup.files import GOSSIP_PORT, configuration, write_cluster_toml, write_new, write_token
+from meshctl.setup.files import GOSSIP_PORT, configuration, seed, write_cluster_toml, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import (
     BIND,
@@ -31,6 +31,7 @@ from meshctl.setup.ownaddress import (
     is_private,
     of_first_host,
 )
+from meshctl.setup.publicaddress import FOR_OTHER_SITES, resolved_seeds
 from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
 from meshctl.table import first_few
 
@@ -44,7 +45,8 @@ LOOK_EVERY_S = 0.2
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key"
 
 ADVERTISE_HELP = (
-    "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
+    "Address at which all other hosts reach this one, even those on its LAN. For other sites only, "
+    "use `meshctl token --address`.  [default: the --bind address]"
 )
 BIND_HELP = "Local address or interface for traffic to other hosts.  [default: chosen from the routing table]"
 host_options = combine_options(  # shared by init and join
@@ -107,6 +109,8 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         _warn_of_loopback(address)
         if own["advertise"] is None:
             _warn_of_others(chosen, config_dir)
+        if is_private(made.seeds[0]) and not (own["bind"] or own["advertise"]):
+            note(f"{address} is a private address; to join a host from another site, use: {FOR_OTHER_SITES}")
         text = encode(made)
     document = {**_json_result(config_dir, started), "token": text, "join": f"meshctl join {text}"}
     lines = ["on each additional host, as root:", f"  {document['join']}"]
@@ -143,13 +147,14 @@ def join(
         raise WrongUsage(what, "meshctl join --help")
     given = decode(" ".join(token)) if token and token != ("-",) else read(token_file or sys.stdin)
     existing = read_existing(config_dir, STATE_DIR)
+    resolved = given._replace(seeds=resolved_seeds(given))
     changed = False
     if existing is not None and (given.key in existing.keys or existing.same_cluster(given)):
         existing.check(**own)
-        changed = _use_later_token(invocation.client, existing, given)
+        changed = _use_later_token(invocation.client, existing, given, resolved)
     else:
         existing = None
-        check_join(given.seeds, own["bind"], GOSSIP_PORT)
+        check_join(resolved.seeds, own["bind"], GOSSIP_PORT)
         _check_advertise(own["advertise"], *(str(address_and_port(each)[0]) for each in given.seeds))
         _check_state(config_dir, given.key)
         write_new(config_dir, configuration(config_dir, given, None, **own))
@@ -157,27 +162,30 @@ def join(
             _warn_of_loopback(own["bind"])
     started = start(config_dir)
     with progress("waiting for another member"):
-        seen = _wait_for_others(invocation.client, given, started, existing, again=changed)
+        seen = _wait_for_others(invocation.client, resolved, started, existing, again=changed)
     lines = [f"joined: this host sees {first_few(seen)}"] if seen else []
     document = {**_json_result(config_dir, started), "members": seen or []}
     running = started or (existing is not None and seen is not None)
     invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])
 
 
-def _use_later_token(client: Client, existing: ExistingConfig, given: Token) -> bool:
+def _use_later_token(client: Client, existing: ExistingConfig, given: Token, resolved: Token) -> bool:
     """Give the daemon the token's key and addresses, if they are new, and return whether any was.
 
     Raises Failed. A key that this host already has is not written, since it may be a former one.
+    ``resolved`` is ``given`` with the current addresses of its names among the seeds.
     """
     told = existing.cluster_toml()
-    earlier = told.get("extra_seeds", [])
+    earlier = [*told.get("extra_seeds", ()), *told.get("extra_names", ())]
     added = [each for each in _unknown_seeds(client, existing, given) if each not in earlier]
-    extra_seeds = [*added, *earlier][:SEEDS_MAX]
+    kept = [*added, *earlier][:SEEDS_MAX]
+    names = [each for each in kept if each in (*given.names, *told.get("extra_names", ()))]
+    extra = {"extra_seeds": [each for each in kept if each not in names], "extra_names": names}
     if given.key not in existing.keys:
-        write_token(existing.keyring, given, extra_seeds)
+        write_token(existing.keyring, resolved, extra)
         done = "this host is already set up for that cluster; its token was replaced"
     elif added:
-        write_cluster_toml(existing.keyring, {**told, "extra_seeds": extra_seeds})
+        write_cluster_toml(existing.keyring, told | extra)
         done = f"this host is already in that cluster; meshd now also tries {', '.join(added)}"
     else:
         note("this host is already in that cluster")
@@ -190,8 +198,8 @@ def _use_later_token(client: Client, existing: ExistingConfig, given: Token) -> 
 
 
 def _unknown_seeds(client: Client, existing: ExistingConfig, given: Token) -> list[str]:
-    """Return the token's addresses that belong to no known member and are not in [gossip] seeds."""
-    unknown = [each for each in given.seeds if each not in existing.gossip.get("seeds", ())]
+    """Return the token's addresses and names that belong to no known member and are not in [gossip] seeds."""
+    unknown = [each for each in (*given.seeds, *given.names) if each not in existing.gossip.get("seeds", ())]
     members = []
     if unknown:
         with contextlib.suppress(Unreachable, NotReady):
@@ -205,11 +213,6 @@ def _unknown_seeds(client: Client, existing: ExistingConfig, given: Token) -> li
 
 def _address_of(member: dict[str, Any]) -> str:
     return seed(member.get("address", ""), member.get("port"))
-
-
-def seed(address: str, port: int | None) -> str:
-    """Format ADDRESS:PORT, with an IPv6 address in brackets. The port defaults to GOSSIP_PORT."""
-    return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
 
 
 def ula(entropy: bytes) -> str:
@@ -366,14 +369,13 @@ def _silence_hint(given: Token, members: list[dict[str, Any]]) -> str:
     own = next((_address_of(each) for each in members if each.get("self")), None)
     if not all(map(is_private, given.seeds)) or (own and any(is_near(own, each) for each in given.seeds)):
         return check
-    here = f'add "{own}"' if own and not is_private(own) else "set [gossip] advertise to it here, add it"
+    here = f'add "{own}"' if own and not is_private(own) else "add it"
     return (
         "the token has only private addresses, which work only within their own network\n"
         f"within that network, {check}\n"
         f"if only this host has a public address, {here} to [gossip] seeds on a member, "
         "and reload meshd with `meshctl reload`\n"
-        "if a member has a public address, set [gossip] advertise to it there, run `meshctl reload` and "
-        "`meshctl token` there, then run here: meshctl join TOKEN"
+        f"if a member has a public address, run `{FOR_OTHER_SITES}` there, then run here: meshctl join TOKEN"
     )
 
 

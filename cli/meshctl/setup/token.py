@@ -24,9 +24,11 @@ PREFIX = "meshd1."
 CHECK_BYTES = 4
 KEY_BYTES = 32
 # A token's optional fields; older versions ignore unknown ones.
-FURTHER = ("v6", "operator", "secret", "former")
+FURTHER = ("v6", "operator", "secret", "former", "names")
 HEX = re.compile(r"([0-9a-f]{64})?")
 KEY_ID = re.compile(r"[0-9a-f]{4}")
+LABEL = r"\w([\w-]{0,61}\w)?"
+DNS_NAME = re.compile(rf"(?=.{{1,253}}$)({LABEL}\.)*(?=[A-Za-z]){LABEL}\.?", re.ASCII)
 SEEDS_MAX = 16
 TOKEN_MAX_CHARACTERS = 4096
 TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # input limit; users may paste other text along with the token
@@ -46,6 +48,7 @@ class Token(NamedTuple):
     # ``key``.
     secret: str = ""
     former: tuple[str, ...] = ()  # earlier operator keys that have signed expulsions
+    names: tuple[str, ...] = ()  # further seeds, as NAME:PORT; older versions refuse a name in ``seeds``
 
     @property
     def cluster_secret(self) -> str:
@@ -56,9 +59,9 @@ class Token(NamedTuple):
 
 def from_daemon(fields: dict[str, Any]) -> Token:
     """Build a token from the daemon's response or a token's JSON. Older versions omit some fields."""
-    v6, former = (tuple(fields.get(name) or ()) for name in ("v6", "former"))
+    v6, former, names = (tuple(fields.get(name) or ()) for name in ("v6", "former", "names"))
     operator, secret = fields.get("operator", ""), fields.get("secret", "")
-    return Token(tuple(fields["seeds"]), fields["key"], v6, operator, secret, former)
+    return Token(tuple(fields["seeds"]), fields["key"], v6, operator, secret, former, names)
 
 
 def encode(token: Token) -> str:
@@ -162,8 +165,10 @@ def _check(token: Token) -> None:
     """Raise ValueError if a field of the token would be invalid in the daemon's configuration."""
     if not 0 < len(token.seeds) <= SEEDS_MAX:
         raise ValueError(f"it must have 1 to {SEEDS_MAX} seeds")
-    for seed in token.seeds:
-        address_and_port(seed)
+    for each in token.seeds:
+        address_and_port(each)
+    if not all(DNS_NAME.fullmatch(split_port(each)[0]) for each in token.names):
+        raise ValueError("one of its names is not a DNS name")
     key_id, _, encoded = token.key.partition(":")
     if not KEY_ID.fullmatch(key_id):
         raise ValueError("its key is not KEYID:BASE64")
@@ -175,14 +180,20 @@ def _check(token: Token) -> None:
         ipaddress.IPv6Network(prefix)
 
 
-def address_and_port(seed: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
-    """Split a seed into its address and port. Raises ValueError."""
+def split_port(seed: str) -> tuple[str, int]:
+    """Split a seed at the colon before its port. Raises ValueError."""
     host, _, port = seed.rpartition(":")
     if not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65535:
         raise ValueError(f"seed {seed!r} is not ADDRESS:PORT")
+    return host, int(port)
+
+
+def address_and_port(seed: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
+    """Split a seed into its address and port. Raises ValueError."""
+    host, port = split_port(seed)
     if host.startswith("[") and host.endswith("]"):
-        return ipaddress.IPv6Address(host[1:-1]), int(port)
-    return ipaddress.IPv4Address(host), int(port)
+        return ipaddress.IPv6Address(host[1:-1]), port
+    return ipaddress.IPv4Address(host), port
 
 
 def _checksum(body: bytes) -> bytes:

@@ -141,14 +141,13 @@ def _silent_seeds_alarm(own: Address, seeds: list[Address]) -> Alarm:
     is_near = any(each.packed[:2] == own.packed[:2] for each in seeds)  # probably the same private network
     if is_near or any(is_public(each.packed) or ip_address(each.host).is_loopback for each in seeds):
         return _rejoin_alarm(f"{summary}; {outdated}")
-    here = f'add "{own}"' if is_public(own.packed) else "set [gossip] advertise to it here, add it"
+    here = f'add "{own}"' if is_public(own.packed) else "add it"
     return REFUSED(
         f"{summary}, and a private address works only within its own network",
         f"within that network, {outdated}; "
         f"if only this host has a public address, {here} to [gossip] seeds on a member, "
         "and reload meshd with `meshctl reload`; "
-        "if a member has a public address, set [gossip] advertise to it there, run `meshctl reload` and "
-        "`meshctl token` there, then run here",
+        "if a member has a public address, run `meshctl token --address PUBLIC_ADDRESS` there, then run here",
         remedy=JOIN,
     )
 

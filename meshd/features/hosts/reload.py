@@ -113,7 +113,7 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     restart = [each for each in found if each.key not in LIVE]
     settings = with_changes(cluster.settings, changed)
     logging.configure(settings.log)
-    seeds.use(resolved)
+    seeds.use(resolved | parse_all(told.extra_names))
     seeds.extra = told.extra_addresses()
     cluster.node.use_seeds(seeds.to_contact(cluster))
     if token is not None:

@@ -35,9 +35,15 @@ class Founding(msgspec.Struct, frozen=True):
     # Members' addresses from later tokens, as ADDRESS:PORT, which this host contacts like [gossip] seeds.
     # Unlike ``seeds``, they do not make it present the key in the keyring file, which may be outdated.
     extra_seeds: tuple[str, ...] = ()
+    extra_names: tuple[str, ...] = ()  # the same as NAME:PORT, which older versions refuse in ``extra_seeds``
 
     def __post_init__(self) -> None:
         self.extra_addresses()
+        for name in self.extra_names:
+            try:
+                seed.parse(name, 0)
+            except ValueError as error:
+                raise ValueError(f"extra_names: {name!r} {error}") from None
 
     def extra_addresses(self) -> list[Address]:
         """Return ``extra_seeds`` as addresses. Raises ValueError."""

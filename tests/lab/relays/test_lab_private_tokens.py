@@ -6,8 +6,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.homes import ROUTER, WAN, Home
-from meshctl.lab.host import wait_for
-from tests.lab.sites import RESUMES_S, sites, talk
+from tests.lab.sites import sites, talk
 from tests.support.advice import ends, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.remedy("invitation")]
@@ -44,13 +43,10 @@ def test_a_cloud_server_gets_its_public_address_after_a_host_has_tried_to_join(t
             site.join(host)
         old = server.json("token")["token"]
         advice = printed(one, NOT_ADMITTED)
-        says = r"set \[gossip\] advertise to it there, run `(.*)` and `(.*)` there, then run here: (.*) TOKEN"
-        reload, token, join = re.search(says, advice).groups()
+        says = r"run `(meshctl token .*) PUBLIC_ADDRESS` there, then run here: (.*) TOKEN"
+        token, join = re.search(says, advice).groups()
 
-        server.configure(gossip={"advertise": site.public(server)})
-        run(server, reload)
-        wait_for("the new address", RESUMES_S, lambda: server.json("token")["token"] != old)
-        new = run(server, token).strip()
+        new = run(server, f"{token} {site.public(server)}").strip()
         assert "joined: this host sees host1" in run(one, f"{join} {new}")
 
         # The second host learns of the address while the server is off, and must not lose it at a restart.

@@ -72,7 +72,7 @@ def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp
     ("seeds", "own", "advice"),
     [
         (["192.168.1.2", "fd00::2"], "192.0.2.1", 'add "192.0.2.1:7947" to [gossip] seeds'),
-        (["172.31.0.11"], "192.168.1.2", "set [gossip] advertise to it here"),
+        (["172.31.0.11"], "192.168.1.2", "add it to [gossip] seeds"),
         (["10.0.1.2"], "10.0.2.2", ""),
         (["192.168.1.2", "192.0.2.9"], "192.0.2.1", ""),
     ],
@@ -82,7 +82,7 @@ def test_a_host_whose_silent_seeds_are_all_private_says_so(tmp_path, seeds, own,
     host.node.hello_schedule.own = Address(own, 7947)
     host.node.use_seeds([Address(each, 7947) for each in seeds])
     host.world.time += admission_checks.UNANSWERED_S
-    assert ("private address" in said(host)) == ("advertise to it there" in said(host)) == bool(advice)
+    assert ("private address" in said(host)) == ("token --address" in said(host)) == bool(advice)
     assert advice in said(host)
 
 

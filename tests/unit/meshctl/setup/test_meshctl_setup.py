@@ -374,7 +374,7 @@ def test_join_gives_up_with_the_seeds_and_keeps_the_files(daemon, meshctl, tmp_p
     ("seeds", "own", "advice"),
     [
         (("192.168.1.2:7947", "[fd00::2]:7947"), "192.0.2.7", 'add "192.0.2.7:7947" to [gossip] seeds'),
-        (("172.31.0.11:7947",), "192.168.1.2", "set [gossip] advertise to it here"),
+        (("172.31.0.11:7947",), "192.168.1.2", "add it to [gossip] seeds"),
         (("10.0.1.2:7947",), "10.0.2.2", ""),
         (("192.168.1.2:7947", "192.0.2.1:7947"), "192.0.2.7", ""),
     ],
@@ -386,7 +386,7 @@ def test_join_says_when_the_token_has_only_private_addresses(
     monkeypatch.setattr(join, "check_join", lambda *_: None)
     daemon.answers |= {"GET /v1/members": (200, [{**ME, "address": own, "port": 7947}]), **NOT_REFUSED}
     said = meshctl("join", encode(Token(seeds, KEY))).stderr
-    assert ("only private addresses" in said) == ("advertise to it there" in said) == bool(advice)
+    assert ("only private addresses" in said) == ("token --address" in said) == bool(advice)
     assert advice in said
 
 
@@ -444,6 +444,7 @@ def test_the_unit_is_not_started_for_files_that_it_does_not_read(meshctl, tmp_pa
 
 
 def test_token_prints_what_join_takes_and_nothing_else(daemon, meshctl):
+    daemon.answers["GET /v1/members"] = (200, [ME])
     daemon.answers["GET /v1/token"] = (
         200,
         {"seeds": list(CARRIED.seeds), "key": KEY, "v6": list(CARRIED.v6)},
@@ -514,27 +515,8 @@ def test_a_token_for_one_host_or_for_a_time_is_an_invitation(daemon, meshctl, fl
     assert [each.body for each in daemon.requests if each.body] == [{"once": once, "expires_s": seconds}]
 
 
-@pytest.mark.parametrize(
-    ("flags", "hidden", "warned"),
-    [
-        (["--once"], True, True),
-        (["--expires", "1h"], True, True),
-        (["--once"], False, False),
-        ([], True, False),
-    ],
-)
-def test_an_invitation_from_behind_nat_comes_with_a_warning(daemon, meshctl, flags, hidden, warned):
-    daemon.answers |= {
-        "POST /v1/invitations": (201, INVITED._asdict()),
-        "GET /v1/token": (200, INVITED._asdict()),
-        "GET /v1/members": (200, [{**OTHER, "behind_nat": True}, {**ME, "behind_nat": hidden}]),
-    }
-    result = meshctl("token", *flags)
-    assert (result.exit_code, result.stdout) == (0, f"{encode(INVITED)}\n")
-    assert ("works only on its LAN" in result.stderr) == warned
-
-
 def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
+    daemon.answers["GET /v1/members"] = (200, [ME])
     daemon.answers["GET /v1/token"] = (200, {"seeds": CARRIED.seeds, "key": KEY})
     assert decode(meshctl("token").stdout) == Token(CARRIED.seeds, KEY)
 
