@@ -136,14 +136,12 @@ class Node:
         self.store = store
         self.counters: Counter[str] = Counter()
         self._entropy = entropy
-        own = Address.unpack(facts.address, facts.port)
-        self.hello_schedule = HelloSchedule(own, seeds, rng, now, self._send_hello, self._hello_unanswered)
         self._events: list[NodeEvent] = []
         # Until this time, no part but the failure detector has work to do. An idle host only exchanges
         # probes, and asking each part after each of them would only add cache misses.
         self._settled_until = _UNSETTLED
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
-        self._path_mtu = PathMtu(rng, self._minimum_mtu)
+        self._path_mtu = PathMtu(rng, self._minimum_mtu, lambda peer: self.swim.members[peer].answer_s)
         self.heard_from: dict[HostId, Address] = {}
         """The source address of each host's last datagram."""
         self._greeted: dict[HostId, tuple[int, SessionId]] = {}
@@ -164,6 +162,10 @@ class Node:
             digest=lambda: store.digest,
         )  # fmt: skip
         self.routes = Routes(self.swim, store, names.cluster_mark(trust.cluster), rng, self._save_route, now)
+        own = Address.unpack(facts.address, facts.port)
+        self.hello_schedule = HelloSchedule(
+            own, seeds, rng, now, self._send_hello, self._hello_unanswered, self.routes.address_of
+        )
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
         self._sender = Sender(self.sealer, self.address_of, self.hello_schedule.greet, self.counters, now)

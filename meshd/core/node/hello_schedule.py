@@ -22,7 +22,8 @@ class HelloSchedule:
     """Schedules HELLOs, the datagrams that start a handshake in which two hosts learn each other's session.
 
     ``own`` is this host's address, to which no HELLO is sent. ``hello`` is called to send a HELLO.
-    ``unanswered`` is called with each address that has not answered in time.
+    ``unanswered`` is called with each address that has not answered in time. ``address_of`` returns the
+    address in use for a member, which NAT may have changed.
     """
 
     def __init__(
@@ -33,12 +34,14 @@ class HelloSchedule:
         now: float,
         hello: Callable[[Address, float], None],
         unanswered: Callable[[Address, float], None],
+        address_of: Callable[[Member], Address],
     ) -> None:
         self.own = own
         self.seeds = tuple(seeds)
         self._rng = rng
         self._hello = hello
         self._unanswered = unanswered
+        self._address_of = address_of
         # For each address that has not answered a handshake request: when to retry, and the delay after that
         # retry.
         self._retries: dict[Address, tuple[float, float]] = {}
@@ -92,7 +95,8 @@ class HelloSchedule:
         """
         if now < self._join_at:
             return
-        alive = {member.address for member in members.values() if member.state == State.ALIVE} - {self.own}
+        live = [member for member in members.values() if member.state == State.ALIVE]
+        alive = {*(member.address for member in live), *map(self._address_of, live)} - {self.own}
         if alive and not self._first:
             self._join_at = now + SEED_CHECK_S
             targets = [seed for seed in self.seeds if seed not in alive]

@@ -8,6 +8,9 @@ version without MTU probes. All sizes are of whole IP packets, in bytes.
 If a path is found as narrow as before, one more probe tests whether it carries IP fragments. That probe has
 the full size. The kernel splits it, because the peer has had a route with the path's MTU since the previous
 measurement (hosts/narrowpaths.py).
+
+Measuring a narrow path takes a dozen large packets, and most such paths stay narrow, as DSL lines do. So once
+the result has been confirmed, only spot checks follow: single probes that are expected to get lost.
 """
 
 from collections import deque
@@ -28,13 +31,13 @@ MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.p
 # A packet size counts as too large after this many unanswered probes.
 MTU_PROBE_TRIES = 3
 
-# How often a path that carries the full underlay MTU is measured again. One full-size probe costs as much as
-# fifteen pings.
+# How often each path is measured again. One full-size probe costs as much as fifteen pings.
 WIDE_AGAIN_S = 600.0
 # The least interval between two such measurements, so that their traffic does not grow with the cluster.
 TURN_MIN_S = 30.0
-# How often a path with a reduced or unknown MTU is measured again, so that its alarm clears soon after a fix.
-NARROW_AGAIN_S = 10.0
+NARROW_AGAIN_S = 10.0  # the pause before an unknown or newly reduced MTU is measured again
+# The interval between spot checks, which clear an alarm soon after a fix. The narrow paths take turns.
+SPOT_CHECK_S = 20.0
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -119,12 +122,13 @@ class _Round(msgspec.Struct):
 class PathMtu:
     """Measures the paths from this host to its live peers. Idle until ``underlay`` is called.
 
-    ``floor(host)`` returns the minimum MTU of that host's address family.
+    ``floor(host)`` returns the minimum MTU of that host's address family, and ``answer_s(host)`` the time
+    that its answers may take.
     """
 
-    def __init__(self, rng: Rng, floor: Callable[[HostId], int]) -> None:
+    def __init__(self, rng: Rng, floor: Callable[[HostId], int], answer_s: Callable[[HostId], float]) -> None:
         self._rng = rng
-        self._floor = floor
+        self._floor, self._answer_s = floor, answer_s
         self._own_underlay_mtu = 0
         self._peer_underlay_mtu: dict[
             HostId, int
@@ -136,7 +140,9 @@ class PathMtu:
         self._periodic_queue: deque[HostId] = deque()
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
-        self._recheck_at: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
+        self._recheck_at: dict[HostId, float] = {}  # when to measure each unconfirmed path again
+        self._spot_checks: deque[Probe] = deque()  # in the order in which they are sent
+        self._spot_check_at = float("inf")
         self.paths: dict[HostId, Path] = {}
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []
@@ -193,6 +199,7 @@ class PathMtu:
             self._priority_peers.pop(peer, None)
             self._rounds.pop(peer, None)
             self._recheck_at.pop(peer, None)
+            self._end_spot_checks(peer)
             if self.paths.pop(peer, None) is not None:
                 self._changed.append(peer)
 
@@ -201,6 +208,9 @@ class PathMtu:
         found = self._rounds.get(peer)
         if found is not None and found.nonce == nonce:
             self._continue_round(peer, found, found.answered(), now)
+        elif any((check.peer, check.nonce) == (peer, nonce) for check in self._spot_checks):
+            for check in self._spot_checks:  # the other narrow paths probably had the same cause
+                self._prioritise(check.peer, now)
 
     def tick(self, now: float) -> None:
         """Handle timeouts, and start the measurements that are due."""
@@ -214,15 +224,16 @@ class PathMtu:
             self._prioritise(peer, now)
         if now >= self._next_at:
             self._begin(now)
+        if now >= self._spot_check_at:
+            self._probes.append(self._spot_checks[0])
+            self._spot_checks.rotate(-1)
+            self._spot_check_at = now + SPOT_CHECK_S
 
     # --- outputs --------------------------------------------------------------------------------------------
     def deadline(self) -> float:
         """When ``tick`` is to be called next."""
-        if not (self._recheck_at or self._rounds):
-            return self._next_at
-        return min(
-            [self._next_at, *self._recheck_at.values(), *(found.until for found in self._rounds.values())]
-        )
+        timeouts = (found.until for found in self._rounds.values())
+        return min(self._next_at, self._spot_check_at, *self._recheck_at.values(), *timeouts)
 
     def take_probes(self) -> list[Probe]:
         """Drain the probes to send."""
@@ -276,10 +287,14 @@ class PathMtu:
                 self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)
                 self._probe(peer, self._rounds[peer], now)
 
+    def _nonce(self) -> int:
+        return self._rng.randrange(1, 1 << 62)
+
     def _probe(self, peer: HostId, found: _Round, now: float) -> None:
+        if found.left == MTU_PROBE_TRIES:  # the tries of one size share a nonce, so a late answer counts
+            found.nonce = self._nonce()
         found.left -= 1
-        found.nonce = self._rng.randrange(1, 1 << 62)
-        found.until = now + MTU_PROBE_TIMEOUT_S
+        found.until = now + max(MTU_PROBE_TIMEOUT_S, self._answer_s(peer))
         self._probes.append(Probe(peer, found.nonce, found.size, found.fragmented))
 
     def _continue_round(
@@ -289,9 +304,23 @@ class PathMtu:
             self._probe(peer, found, now)
             return
         del self._rounds[peer]
-        if result != found.target:
-            self._recheck_at[peer] = now + NARROW_AGAIN_S
+        self._end_spot_checks(peer)
         path = Path(peer, result, found.target, not lost if found.fragmented else None)
+        if found.fragmented:
+            self._begin_spot_checks(path, now)
+        elif result != found.target:
+            self._recheck_at[peer] = now + NARROW_AGAIN_S
         if result and self.paths.get(peer) != path:
             self.paths[peer] = path
             self._changed.append(peer)
+
+    def _begin_spot_checks(self, path: Path, now: float) -> None:
+        self._spot_checks.append(Probe(path.peer, self._nonce(), path.mtu + 1))
+        if not path.fragments:
+            self._spot_checks.append(Probe(path.peer, self._nonce(), path.tried, fragmented=True))
+        self._spot_check_at = min(self._spot_check_at, now + NARROW_AGAIN_S)
+
+    def _end_spot_checks(self, peer: HostId) -> None:
+        self._spot_checks = deque(check for check in self._spot_checks if check.peer != peer)
+        if not self._spot_checks:
+            self._spot_check_at = float("inf")

@@ -46,6 +46,10 @@ VIEW_ACCUSES = 2
 
 PARTICIPATES = frozenset({State.ALIVE, State.SUSPECT})
 
+RTT_GAIN = 0.125  # the weight of a new sample in a member's smoothed round-trip time (alpha in RFC 6298)
+RTTS_MIN, RTTS_KEPT = 3, 8  # how many round trips a member's distance is based on
+JITTER_S = 0.15  # how much later than usual a distant member may answer
+
 
 class Member(msgspec.Struct, eq=False):
     """One host, as this host sees it. Times are monotonic seconds."""
@@ -58,6 +62,7 @@ class Member(msgspec.Struct, eq=False):
     unanswered_since: float | None = None
     cut_off: bool = False  # the member answers other hosts, but not this one (cutlinks.py)
     rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
+    recent_rtts: tuple[float, ...] = ()  # the latest round-trip times, the newest last
     last_seen: float | None = None  # when the member's last authenticated datagram arrived; None if none has
     restart_incarnation: int = -1
     restart_until: float = 0.0
@@ -81,6 +86,21 @@ class Member(msgspec.Struct, eq=False):
     def address(self) -> Address:
         """The address of the member's gossip socket."""
         return Address.unpack(self.facts.address, self.facts.port)
+
+    @property
+    def distance_s(self) -> float | None:
+        """The shortest recent round-trip time, which short spells of load do not change; None at first."""
+        return min(self.recent_rtts) if len(self.recent_rtts) >= RTTS_MIN else None
+
+    @property
+    def answer_s(self) -> float:
+        """The shortest timeout that is reasonable at this member's distance."""
+        return (self.distance_s or 0.0) + JITTER_S
+
+    def note_rtt(self, rtt_s: float) -> None:
+        """Add a sample of the round-trip time."""
+        self.rtt_s = rtt_s if self.rtt_s is None else self.rtt_s + RTT_GAIN * (rtt_s - self.rtt_s)
+        self.recent_rtts = (*self.recent_rtts, rtt_s)[-RTTS_KEPT:]
 
     def restarting(self, now: float) -> bool:
         """Return whether the member has announced a restart whose grace period is still running."""

@@ -5,7 +5,8 @@ target, and at the same time pings it over a stream. The outcome is decided at t
 
 If the stream ping is answered, more direct pings follow. If none of those is answered either, UDP is blocked
 in at least one direction, as opposed to a single datagram being lost. Timeouts scale with the local health
-score at the start of the round.
+score at the start of the round. A distant target gets a longer timeout and, if it misses that, an extra
+period.
 """
 
 import math
@@ -32,7 +33,6 @@ DEGRADED_PINGS = 5
 DEGRADED_PING_S = 0.1  # interval between the extra pings, so that one full buffer cannot drop them all
 # How many pings per second each failed member gets from the whole cluster, indefinitely.
 RETRY_FAILED_PER_S = 1.0
-RTT_GAIN = 0.125  # the weight of a new sample in a member's smoothed round-trip time (alpha in RFC 6298)
 
 
 class Round(msgspec.Struct):
@@ -98,7 +98,7 @@ class Prober:
             rtt = now - sent
             usual = PROBE_TIMEOUT_S if member.rtt_s is None else member.rtt_s
             self._health.overload.acked(member.id, rtt - usual, now)
-            member.rtt_s = rtt if member.rtt_s is None else member.rtt_s + RTT_GAIN * (rtt - member.rtt_s)
+            member.note_rtt(rtt)
         self._cuts.clear(member)
         if member.degraded:
             member.unanswered_since = None
@@ -201,8 +201,9 @@ class Prober:
         target = self._roster.ring.target(self._clock.number)
         self._clock.advance(scale, now)
         if target is not None:
-            incarnation = self._roster.members[target].incarnation
-            self._round = Round(target, incarnation, self.nonce(), now, scale, now + PROBE_TIMEOUT_S * scale)
+            member = self._roster.members[target]
+            escalate_at = max(now + PROBE_TIMEOUT_S * scale, min(now + member.answer_s, self._clock.starts))
+            self._round = Round(target, member.incarnation, self.nonce(), now, scale, escalate_at)
             self._pings.append((target, self._round.nonce))
         self._retry_failed(now)
         if scale == 1:  # a slow host cannot tell a cut link from its own delays, and needs no extra load
@@ -214,6 +215,8 @@ class Prober:
         if target.restarting(now):
             probe.excused = True  # the target announced a restart, so no answer is expected
             return
+        if target.answer_s > PROBE_TIMEOUT_S * probe.scale:
+            self._clock.advance(1, now)  # the helpers' answers would come too late for this period
         others = [
             host
             for host in self._roster.ring.ids()

@@ -11,7 +11,7 @@ from meshd.model import Address
 OWN, SEED, MEMBER, NEW = (Address(f"192.0.2.{number}", 7947) for number in range(1, 5))
 
 
-def greetings(*seeds):
+def greetings(*seeds, address_of=lambda member: member.address):
     greeted = []
     made = HelloSchedule(
         OWN,
@@ -20,6 +20,7 @@ def greetings(*seeds):
         0.0,
         lambda address, now: greeted.append((now, address)),
         lambda address, now: None,
+        address_of,
     )
     return made, greeted
 
@@ -63,6 +64,13 @@ def test_beside_living_members_only_seeds_that_are_strangers_are_greeted():
     run(made, known, 25.0)
     later = {address for now, address in greeted if now > 5}
     assert later == {NEW}
+
+
+@pytest.mark.parametrize("private", [MEMBER, OWN], ids=["another address", "the same address"])
+def test_a_live_member_behind_nat_is_not_greeted_at_its_public_address(private):
+    made, greeted = greetings(SEED, address_of=lambda _: SEED)
+    run(made, {"home": SimpleNamespace(address=private, state="alive")}, 25.0)
+    assert [now for now, _ in greeted if now > 5] == []
 
 
 def test_a_start_greets_all_members_once_and_a_strange_seed_every_ten_seconds():

@@ -13,6 +13,7 @@ from meshd.core.node.pathmtu import (
     MTU_PROBE_GAP_S,
     MTU_PROBE_TRIES,
     NARROW_AGAIN_S,
+    SPOT_CHECK_S,
     WIDE_AGAIN_S,
     Path,
     PathMtu,
@@ -34,9 +35,10 @@ class Wire:
         self.silent = set()
         self.fragments = True
         self.lost = 0.0
+        self.answer_s = 0.0
         self.sent = []
         self.changed = []
-        self.paths = PathMtu(self.random, lambda peer: MTU_MIN_V4)
+        self.paths = PathMtu(self.random, lambda peer: MTU_MIN_V4, lambda peer: self.answer_s)
         for peer in peers:
             self.paths.add(peer, AT, 0.0)
         if mine:
@@ -116,6 +118,7 @@ def test_a_path_known_to_be_narrow_is_not_searched_again():
     wire.carries[PEER] = 1234
     wire.run(SEARCH_S)
     wire.sizes()
+    wire.paths.measure(wire.now)
     wire.run(SEARCH_S)
     again = wire.sizes()
     assert {*again} == {1500, MTU_MIN_V4, 1234, 1235}
@@ -125,10 +128,47 @@ def test_a_path_known_to_be_narrow_is_not_searched_again():
 def test_a_narrow_path_is_tested_for_fragments_again_and_again():
     wire = Wire(PEER)
     wire.carries[PEER] = 1400
-    for fragments in (False, True, False):
-        wire.fragments = fragments
-        wire.run(2 * SEARCH_S)
-        assert wire.paths.paths[PEER] == Path(PEER, 1400, 1500, fragments)
+    for wire.fragments, seconds in ((False, 2 * SEARCH_S), (True, 3 * SPOT_CHECK_S), (False, WIDE_AGAIN_S)):
+        wire.run(seconds)
+        assert wire.paths.paths[PEER] == Path(PEER, 1400, 1500, wire.fragments)
+
+
+@pytest.mark.parametrize("fragments", [True, False])
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_dsl_line_costs_little_and_all_its_paths_follow_when_it_widens(count, fragments):
+    wire = Wire(*(bytes([number]) * 16 for number in range(count)))
+    wire.carries, wire.fragments = dict.fromkeys(wire.carries, 1492), fragments
+    wire.run(60)
+    wire.sizes()
+    wire.run(600)
+    assert sum(wire.sizes()) / 600 < 80 + 35 * count
+    wire.carries = dict.fromkeys(wire.carries, 1500)
+    wire.run(2 * SPOT_CHECK_S + 1)
+    assert {*map(wire.mtu, wire.carries)} == {1500}
+    wire.sizes()
+    wire.run(600)
+    assert {*wire.sizes()} == {1500}
+
+
+def test_a_failed_peer_gets_no_spot_checks():
+    wire = Wire(PEER)
+    wire.carries[PEER] = 1492
+    wire.run(60)
+    wire.sizes()
+    wire.paths.remove(PEER)
+    wire.run(600)
+    assert wire.sizes() == []
+
+
+@pytest.mark.parametrize(("answer_s", "tries"), [(0.0, 3), (0.8, 1)], ids=["new peer", "known distance"])
+def test_a_long_path_is_measured_too(answer_s, tries):
+    wire = Wire(PEER)
+    wire.answer_s, sent = answer_s, []
+    while (now := wire.paths.deadline()) < 0.8:
+        wire.paths.tick(now)
+        sent += wire.paths.take_probes()
+    wire.paths.answered(PEER, sent[0].nonce, 0.8)
+    assert (wire.mtu(), len(sent)) == (1500, tries)
 
 
 def test_a_narrow_path_is_tried_again_soon_so_that_its_alarm_ends_when_it_is_mended():
