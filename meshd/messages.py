@@ -18,6 +18,7 @@ MAX_ITEMS_PER_MESSAGE = 256
 MAX_KEYS_PER_MESSAGE = 1024
 MAX_BUCKETS = 1 << 16
 QUERY_MAX_BYTES = 60 * 1024
+DISTANCES_MAX = 8
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 MemberState = Annotated[int, msgspec.Meta(ge=0, le=3)]
@@ -320,11 +321,14 @@ class Response(msgspec.Struct, frozen=True, array_like=True, tag=31):
     """Answers a Challenge. ``seen`` has the same meaning as there.
 
     ``direct`` says that the receiver is at its recorded address. With neither, the sender does not know yet.
+    An answer through a relay lists the sender's ``distances``: possible relays, and the round-trip time to
+    each in milliseconds (node/relaychoice.py).
     """
 
     nonce: U64
     seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     direct: bool = False
+    distances: Annotated[tuple[tuple[Id16, U32], ...], msgspec.Meta(max_length=DISTANCES_MAX)] = ()
 
 
 Message = (

@@ -52,6 +52,7 @@ class Internet(World):
         self.kernels = {}  # each host's topology, which stays in force while its daemon is down
         self.without_wireguard = set()
         self.no_relay = set()  # the hosts with `relay = false`
+        self.distance_s = lambda one, other: 0.0  # the extra round-trip time between two hosts
         self.tap = lambda source, destination, datagram, seen: None  # sees each datagram that is delivered
 
     def home(self):
@@ -154,8 +155,10 @@ class Internet(World):
         if destination is None or not (tunnelled or self.passes(source, destination)):
             return
         self.tap(source, destination, datagram, seen)
+        relay = [host for host in self.hosts if to.packed == tunnel.relayed(host.id, destination.id)]
+        way_s = sum(self.distance_s(*leg) for leg in itertools.pairwise([source, *relay, destination])) / 2
         if self.random.random() >= self.loss:
-            self.at(self._delay(), lambda: self._arrive(destination, datagram, seen))
+            self.at(self._delay() + way_s, lambda: self._arrive(destination, datagram, seen))
 
     # --- streams --------------------------------------------------------------------------------------------
     def _called(self, host, wanted):
@@ -169,6 +172,11 @@ class Internet(World):
             if other is not None and other.id == wanted.peer and super()._connects(host, other)
             else None
         )
+
+    def _stream_probe(self, host, wanted):
+        probe, node = super()._stream_probe, host.node
+        (peer,) = (each for each in self.hosts if each.id == wanted.peer)
+        self.at(3 * self.distance_s(host, peer), lambda: host.node is node and probe(host, wanted))
 
     def _connects(self, host, other):
         return True  # ``_called`` has decided that

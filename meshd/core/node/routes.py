@@ -4,7 +4,8 @@ Every path is just an address for gossip. A relayed peer's address is inside the
 (plan/tunnel.py). So one test serves all paths: send a Challenge to the address, and wait for a Response.
 
 * A peer moves to an address only after a Response has come from that address.
-* It moves to a path that is no better only after the current path has stopped answering.
+* It moves to a path that is no better only after the current path has stopped answering. A much nearer relay
+  counts as better (relaychoice.py).
 * Silence alone changes nothing, because the peer's kernel forwards without its daemon.
 
 Paths are stored in host-local records, so they survive a restart. While all datagrams come from the addresses
@@ -27,7 +28,7 @@ from meshd.core.swim.core import Swim
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.core.swim.outbox import drain
 from meshd.core.wire.items import is_ip
-from meshd.messages import Challenge, Response
+from meshd.messages import DISTANCES_MAX, Challenge, Response
 from meshd.model import Address, HostId, Item, Kind, MemberFacts, Rng, Route, Version, text_ip
 
 CAPABILITY = "nat"
@@ -72,6 +73,8 @@ class _Link(msgspec.Struct):
     fallback: Route | None = None  # the best other path that has answered in the latest check
     lost_at: float | None = None  # since when the current path has not answered
     search_at: float = math.inf  # from when hosts are asked to relay
+    move: relaychoice.Move = msgspec.field(default_factory=relaychoice.Move)
+    nearer: HostId = b""  # a relay that is being tried although the current one works
 
 
 def _only_port_differs(source: Address, recorded: Address) -> bool:
@@ -210,11 +213,15 @@ class Routes:
             if (path := self._path(member, source)) is None:
                 return
             direct = RECORDED in (path.kind, self._route(peer).kind)
-            self._sends.append((peer, Response(message.nonce, self._seen(member), direct), source))
+            distances = (*self._distances(path.relay).items(),)[:DISTANCES_MAX] if path.relay else ()
+            self._sends.append((peer, Response(message.nonce, self._seen(member), direct, distances), source))
             if is_ip(message.seen):
                 self._note_seen(member, message.seen, now)
         elif (link := self._links.get(peer)) is not None and message.nonce in link.challenges:
-            self._proved(member, link, link.challenges[message.nonce], source, now)
+            asked = link.challenges[message.nonce]
+            self._proved(member, link, asked, source, now)
+            if asked == self.address_of(member):
+                self._compare_relays(link, dict(message.distances), now)
             if is_ip(message.seen) or (message.direct and not message.seen):
                 self._note_seen(member, message.seen, now)
 
@@ -329,7 +336,7 @@ class Routes:
                 link.challenges[nonce] = address
                 self._sends.append((peer, Challenge(nonce, self._seen(member)), address))
             link.tries += 1
-            link.due = now + TRY_S
+            link.due = now + max(TRY_S, member.answer_s)
 
     def _targets(self, member: Member, link: _Link) -> Iterable[Address]:
         """Return the addresses to challenge: the current path, better ones, and relays if they are needed."""
@@ -337,9 +344,8 @@ class Routes:
         # direct path to a hidden host, that host's own checks reveal it.
         recorded = [member.address] if self._own.hidden or not member.facts.hidden else []
         found = [*recorded, self.address_of(member), *link.sources]
-        if link.lost_at is not None:
-            relays = sorted(self.topology.relays - {self._me, member.id})
-            found += [Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays]
+        relays = sorted(self.topology.relays if link.lost_at is not None else {link.nearer} - {b""})
+        found += [Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays]
         return [address for address in dict.fromkeys(found) if self._path(member, address) is not None]
 
     def _path(self, member: Member, address: Address) -> Route | None:
@@ -367,10 +373,38 @@ class Routes:
         if asked == self.address_of(member):
             self._use(member, link, path if is_genuine else link.route, now)
         elif is_genuine:
-            if _RANK[path.kind] < _RANK[link.route.kind] or (link.lost_at is not None and not link.answered):
+            is_nearer = path.kind == RELAYED and path.relay == link.nearer
+            is_better = is_nearer or _RANK[path.kind] < _RANK[link.route.kind]
+            if is_better or (link.lost_at is not None and not link.answered):
                 self._use(member, link, path, now)
             elif link.fallback is None or _RANK[path.kind] < _RANK[link.fallback.kind]:
                 link.fallback = path
+
+    def _compare_relays(self, link: _Link, peers: Mapping[HostId, int], now: float) -> None:
+        """Start or end the trial of a nearer relay. ``peers`` has the distances from the peer."""
+        current = link.route.relay
+        own = self._distances(current) if peers else {}
+        link.move.suggest(relaychoice.much_nearer(current, own, peers), now)
+        before, link.nearer = link.nearer, link.move.on_trial(now)
+        self._stale |= link.nearer != before
+        if link.nearer:
+            link.due = now + SEARCH_S
+
+    def _distances(self, current: HostId) -> dict[HostId, int]:
+        """Return the round-trip time to each possible relay in milliseconds, the most useful relays first."""
+        found = sorted(
+            (
+                member.id != current,
+                self.reach(member.id).kind == "lan",
+                relaychoice.distance_ms(member, current),
+                member.id,
+            )
+            for member in filter(self._could_relay, self._members.values())
+            if member.distance_s is not None
+            # Servers do not move their traffic to a home's line, however near it is.
+            and (member.id == current or self._own.hidden or not member.facts.hidden)
+        )
+        return {relay: ms for *_, ms, relay in found}
 
     def _use(self, member: Member, link: _Link, path: Route, now: float) -> None:
         """End a check, because ``path`` works."""
@@ -393,6 +427,7 @@ class Routes:
 
     def _end_check(self, member: Member, link: _Link, now: float) -> None:
         """End a check that the current path has not answered."""
+        link.nearer = b""
         if link.fallback is not None:
             self._use(member, link, link.fallback, now)
             return
@@ -444,7 +479,8 @@ class Routes:
         hidden, was_hidden = bool(self._early_seen) or any(route.seen for route in routes), self._own.hidden
         hidden = self._was_hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
         used = {route.relay for route in routes if route.relay}
-        relays = self._requests.update(used, self._relays_on_trial(now), now)
+        nearer = {link.nearer for link in self._links.values() if link.nearer}
+        relays = self._requests.update(used, self._relays_on_trial(now) | nearer, now)
         if (hidden, relays) != (was_hidden, self._own.relays):
             self._swim.describe(replace(self._own, hidden=hidden, relays=relays), now)
         for peer in self._members if hidden != was_hidden else ():
@@ -472,7 +508,8 @@ class Routes:
             if link.search_at <= now and self._members[peer].state in PARTICIPATES
         }
         able = filter(self._could_relay, self._members.values()) if lost and self._tunnel_up else ()
-        candidates = relaychoice.ranked(able)
+        # A host on the same LAN rarely reaches a peer that this host does not.
+        candidates = sorted(relaychoice.ranked(able), key=lambda relay: self.reach(relay).kind == "lan")
         return {
             relay for searched_s in lost.values() for relay in relaychoice.on_trial(candidates, searched_s)
         }

@@ -47,7 +47,8 @@ class RelaysFeature(Feature):
 
     def _update_rules(self) -> None:
         cluster = self.cluster
-        self._rules.follow(cluster.me, cluster.node.routes.topology, cluster.settings.vxlan.port)
+        ports = cluster.settings.vxlan.port, cluster.settings.wireguard.port
+        self._rules.follow(cluster.me, cluster.node.routes.topology, *ports)
 
     def _topology_changed(self, _: TopologyChanged) -> None:
         self._update_rules()

@@ -11,7 +11,7 @@ from meshd.model import text_ip
 from tests.support.safety import promise
 
 RELAY, ONE, TWO = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
-DEVICE, VXLAN, OTHER = names.tunnel(RELAY), 4789, 7000
+DEVICE, VXLAN, WIREGUARD, OTHER = names.tunnel(RELAY), 4789, 17947, 7000
 AT_RELAY, FROM, TO = (text_ip(tunnel.relayed(RELAY, host)) for host in (RELAY, ONE, TWO))
 ORDINARY = text_ip(tunnel.address("0badcafe", TWO))
 ROUTER, STRANGER = "2001:db8::1", "2001:db8::2"
@@ -56,13 +56,14 @@ def spaces(make_netns):
     return found
 
 
-def arrives(spaces, sender, source, receiver, destination, port, tries):
-    def bound(address):
-        sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-        sock.bind(address)
-        sock.settimeout(0.1)
-        return sock
+def bound(address, timeout_s=0.1):
+    sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    sock.bind(address)
+    sock.settimeout(timeout_s)
+    return sock
 
+
+def arrives(spaces, sender, source, receiver, destination, port, tries):
     with (
         spaces[receiver].call(bound, (destination, port)) as there,
         spaces[sender].call(bound, (source, 0)) as here,
@@ -76,16 +77,42 @@ def arrives(spaces, sender, source, receiver, destination, port, tries):
     return False
 
 
+def load(space, topology):
+    rules = RelayRules()
+    rules.follow(RELAY, topology, VXLAN, WIREGUARD)
+    script = firewall.script(rules.text("meshd_relay"), rules.wanted(), "meshd_relay", rules.sets)
+    space.run("nft", "-f", "-", input=script)
+
+
 def test_only_relayed_packets_pass(spaces):
     for name, (*path, _) in CASES.items():
         assert arrives(spaces, *path, tries=100), f"without the rules: {name}"
-    rules = RelayRules()
-    rules.follow(RELAY, Topology(True, relays=frozenset({RELAY})), VXLAN)
-    script = firewall.script(rules.text("meshd_relay"), rules.wanted(), "meshd_relay", rules.sets)
-    spaces["relay"].run("nft", "-f", "-", input=script)
+    load(spaces["relay"], Topology(True, relays=frozenset({RELAY})))
     for name, (*path, passes) in CASES.items():
         if passes:
             assert arrives(spaces, *path, tries=100), name
         else:
             with promise("a relay forwards only within its prefix and its tunnel"):
                 assert not arrives(spaces, *path, tries=2), name
+
+
+def test_wireguard_sees_a_peer_at_the_chosen_relay_and_gossip_sees_the_real_one(spaces):
+    host, peer, chosen, other = spaces["relay"], spaces["one"], b"\xdd" * 16, b"\xee" * 16
+    own, peers = (
+        {relay: text_ip(tunnel.relayed(relay, id_)) for relay in (chosen, other)} for id_ in (RELAY, ONE)
+    )
+    for ip in own.values():
+        host.run("ip", "addr", "add", f"{ip}/80", "dev", DEVICE, "nodad")
+    peer.run("ip", "addr", "add", f"{peers[other]}/128", "dev", "eth0", "nodad")
+    peer.run("ethtool", "-K", "eth0", "tx", "off")  # the receiver then verifies the checksum
+    host.run("ethtool", "-K", "one", "rx", "off")
+    load(host, Topology(True, via={ONE: chosen}, relays=frozenset(own)))
+
+    def source(port, at, size):
+        with host.call(bound, (at, port), 10) as there, peer.call(bound, (peers[other], 0)) as here:
+            here.sendto(bytes(size), (own[other], port))
+            return there.recvfrom(size)[1][0]
+
+    assert source(WIREGUARD, own[chosen], 100) == peers[chosen]
+    assert source(OTHER, own[other], 100) == peers[other]
+    assert source(WIREGUARD, "::", 2000) in peers.values(), "fragments must still fit together"

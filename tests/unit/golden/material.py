@@ -354,6 +354,7 @@ MESSAGES: dict[str, Message] = {
     "challenge": Challenge(7, V4),
     "response": Response(7, V4),
     "response-direct": Response(7, direct=True),
+    "response-distances": Response(7, distances=((b"r" * 16, 311),)),
     "path-answer": PathAnswer(b"nonce", arrived=True),
 }
 
