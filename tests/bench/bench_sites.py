@@ -1,11 +1,12 @@
 """Hosts behind NAT, and relays: how soon traffic resumes, what a relay costs, and whether the cluster stays quiet.
 
-    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [idle]
+    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [idle] [home] [renamed]
 
-Without an argument, all four parts run, which takes about twenty minutes. Prints; asserts nothing.
+Without an argument, all parts run, which takes about forty minutes. Prints; asserts nothing.
 """
 
 import argparse
+import itertools
 import random
 import statistics
 import tempfile
@@ -17,13 +18,15 @@ from pathlib import Path
 from benchlib import resident_mb, show
 from pairs import MESHD, Pair, compare
 
+from meshctl.lab.homes import Home
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
+from tests.lab import lines
 from tests.lab.costs import sent_bytes
 from tests.lab.labtools import Attached, released_package
 from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
 
-BEFORE_RELAYS = "ffeedbf2"
+BEFORE_RELAYS, PREVIOUS = "ffeedbf2", "5d646a5f"
 RELAYED_TO_REACH = 0.4
 QUIET_S, IDLE_S = 600, 120
 
@@ -136,8 +139,61 @@ def idle(folder: Path, _: int) -> None:
             print(f"idle, {what}: {new:.0f}, and {old:.0f} in {BEFORE_RELAYS}: {new / old:.2f} times")
 
 
+def home(folder: Path, _: int) -> None:
+    """The idle traffic of one host and its server, for each kind of connection and both versions at once."""
+    kinds: dict[str, Callable[[Sites, Host], object]] = {
+        "plain": lambda *_: None,
+        "PPPoE": lines.pppoe,
+        "320 ms": lambda site, host: lines.LongLine(site, host, 320),
+        "PPPoE and 650 ms": lambda site, host: (lines.pppoe(site, host), lines.LongLine(site, host, 650)),
+    }
+    with ExitStack() as stack:
+        labs = {}
+        for key in itertools.product(("this version", PREVIOUS), (4, 6), kinds):
+            version, family, kind = key
+            (own := folder / str(len(labs))).mkdir()
+            layout, families = ((Home(1, (2,)),), {}) if family == 4 else ((), {1: 6, 2: 6})
+            labs[key] = site = stack.enter_context(sites(own, 2, layout, families=families, bare=True))
+            old = stack.enter_context(released_package(site.lab, version)) if version == PREVIOUS else None
+            kinds[kind](site, site.hosts[1])
+            for host in site.hosts:
+                site.join(host, package=old)
+        time.sleep(15)
+        for site in labs.values():
+            talk(*site.containers("blue"))
+        time.sleep(60)
+        before = {key: lines.sent_bytes(site.hosts[1]) for key, site in labs.items()}
+        time.sleep(QUIET_S)
+        sent = {key: lines.sent_bytes(site.hosts[1]) - before[key] for key, site in labs.items()}
+        for (version, family, kind), count in sent.items():
+            ratio = count / sent[version, family, "plain"]
+            alarms = [line for host in labs[version, family, kind].hosts for line in host.status()["health"]]
+            print(
+                f"{version}, IPv{family}, {kind}: {count / QUIET_S:.0f} bytes/s, {ratio:.2f} times; {alarms}"
+            )
+
+
+def renamed(folder: Path, rounds: int) -> None:
+    """Two homes without a server. The first gets a new address, and its name follows up to a minute later."""
+    with sites(folder, 3, (Home(1, (1,)), Home(2, (2, 3), random_ports=True)), bare=True) as site:
+        first, *others = site.hosts
+        lines.forward_ports(site, first)
+        lines.publish(others, site.public(first))
+        for host in site.hosts:
+            site.join(host, token_flags=("--address", lines.NAME))
+        containers, seconds = site.containers("blue"), []
+        for _ in range(rounds):
+            talk(*containers)
+            time.sleep(10)
+            site.redial(first)
+            time.sleep(random.uniform(0, 60))
+            lines.publish(others, site.public(first))
+            seconds.append(resumed_s(*containers[:2]))
+    show("new address of a dynamic DNS name", seconds, "s", "to reach: 60")
+
+
 PARTS: dict[str, Callable[[Path, int], None]] = {
-    part.__name__: part for part in (resume, throughput, quiet, idle)
+    part.__name__: part for part in (resume, throughput, quiet, idle, home, renamed)
 }
 
 

@@ -38,10 +38,17 @@ class Sites:
         self._spare = (wires.address(number) for number in range(220, 254))
         self._numbers = itertools.count(1)
 
-    def join(self, host: Host, *flags: str, package: Path | None = None, **settings: Any) -> None:
+    def join(
+        self,
+        host: Host,
+        *flags: str,
+        package: Path | None = None,
+        token_flags: Sequence[str] = (),
+        **settings: Any,
+    ) -> None:
         """Run `meshctl init` on the first host or `join` on another, and start it with WireGuard."""
         first = self.hosts[0]
-        command = ("init",) if host is first else ("join", first.json("token")["token"])
+        command = ("init",) if host is first else ("join", first.json("token", *token_flags)["token"])
         written = host.json(*command, "--name", host.name, "--config-dir", str(host.dir / "etc"), *flags)
         if host is first:
             (self.lab.dir / OPERATOR_CODE).write_text(written["operator_code"])

@@ -4,7 +4,7 @@ import ctypes
 import selectors
 import socket
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
@@ -15,14 +15,21 @@ KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 libc = ctypes.CDLL(None, use_errno=True)
 
 
-def socket_in(ns, ip, protocol="tcp"):
-    """Create a socket in a namespace, in the family of ``ip``."""
+@contextmanager
+def entered(ns):
+    """Move this thread into a network namespace."""
     with Path("/proc/thread-self/ns/net").open("rb") as home, Path("/run/netns", ns).open("rb") as there:
         assert libc.setns(there.fileno(), CLONE_NEWNET) == 0
         try:
-            made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, KINDS[protocol])
+            yield
         finally:
             assert libc.setns(home.fileno(), CLONE_NEWNET) == 0
+
+
+def socket_in(ns, ip, protocol="tcp"):
+    """Create a socket in a namespace, in the family of ``ip``."""
+    with entered(ns):
+        made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, KINDS[protocol])
     if protocol == "tcp":  # with this option, the kernel may choose the same port for two UDP sockets
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return made

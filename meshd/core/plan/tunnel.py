@@ -275,8 +275,11 @@ def _needs_endpoint(peer: Peer, told: Peer, seen: PeerState, relays: Container[b
         return True
     if (seen.endpoint, seen.port) == (peer.endpoint, peer.port):
         return False
-    # A late packet may have moved the peer back to a relay, away from one, or to one that has since stopped.
     relayed = seen.endpoint.startswith(SITE)
+    # If this host is behind NAT too, WireGuard cannot learn a new address, because no packet from it gets in.
+    if peer.roams and peer.keepalive and seen.endpoint != peer.endpoint and (moved or relayed):
+        return True
+    # A late packet may have moved the peer back to a relay, away from one, or to one that has since stopped.
     misled = relayed != peer.endpoint.startswith(SITE) or (relayed and prefix(seen.endpoint) not in relays)
     return (misled and not peer.roams) or not seen.endpoint or seen.silent_s > SILENT_S
 

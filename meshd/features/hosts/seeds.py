@@ -1,7 +1,7 @@
 """Resolves the addresses of [gossip] seeds.
 
-Names are resolved repeatedly while no other host is alive, since their addresses may appear or change later.
-A resolver that hangs blocks nothing else.
+Names are resolved repeatedly while they may lead to a missing host, since their addresses may appear or
+change. A resolver that hangs blocks nothing else.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ ALARM = AlarmKind("seeds", check="peers")
 UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
 FIRST_S = 3.0  # how long start-up waits for seed names to resolve; a LAN resolver takes milliseconds
 LOOKUP_S = 20.0  # timeout for resolving the names; glibc tries two name servers twice, 5 s each
-AGAIN_S = 10.0  # interval for resolving the names again while no other host is alive
+AGAIN_S = 10.0  # interval for resolving the names again while a host is missing
 REFRESH_S = 600.0
 THREADS = 8  # the limit on concurrent DNS lookups, including those that hang
 # The limit on tasks that run or wait for a DNS lookup. If thousands timed out together, they would block the
@@ -191,8 +191,23 @@ class Seeds:
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
                 with trio.move_on_at(wakeups.after(AGAIN_S)):
                     await self._wake.wait()
-                if len(cluster.alive()) < 2 or cluster.alarms.is_active(UNANSWERED):
+                if self._may_be_outdated(cluster) or cluster.alarms.is_active(UNANSWERED):
                     break
+
+    def _may_be_outdated(self, cluster: Cluster) -> bool:
+        """Return whether a name may have a new address, as a home's dynamic DNS name does every night.
+
+        That is so if some member has no direct path, while an address of the name leads to no member.
+        """
+        alive = {*cluster.alive()}
+        if len(alive) < 2:
+            return True
+        named = [found for seed, found in self._found.items() if not seed.family]
+        others = [member.id for member in cluster.node.others()] if named else []
+        paths = (cluster.node.routes.reach(host) for host in others if host in alive)
+        reached = [path.address for path in paths if path.kind not in ("relay", "none") and not path.lost]
+        unused = {*self.addresses} - {*reached, cluster.members[cluster.me].address}
+        return len(reached) < len(others) and any(not found or unused & {*found} for found in named)
 
 
 def _family(address: Address) -> int:

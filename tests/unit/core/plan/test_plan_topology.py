@@ -65,6 +65,15 @@ def test_the_endpoint_of_a_peer_behind_nat_is_left_to_wireguard_once_it_has_answ
     assert written(want, kernel(want, endpoint=b"", port=0)) == {b"b": PUBLIC}
 
 
+def test_a_host_behind_nat_follows_gossip_to_a_peers_new_address_unless_wireguard_is_there_already():
+    both, new = replace(BEHIND_NAT, keepalive=frozenset({B})), ip4("203.0.113.8")
+    want, moved = wanted(both), wanted(replace(both, seen_at={B: new}))
+    assert written(moved, kernel(want), told=want) == {b"b": new}
+    assert written(moved, kernel(moved, port=40001), told=want) == {}
+    assert written(want, kernel(want, endpoint=tunnel.relayed(C, B)), told=want) == {b"b": PUBLIC}
+    assert written(want, kernel(moved), told=want) == {}, "WireGuard may use the peer's second uplink"
+
+
 def test_a_servers_new_address_is_written_although_gossip_came_from_there_before_its_record():
     heard = wanted(BEHIND_NAT)
     hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}

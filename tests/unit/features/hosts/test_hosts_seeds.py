@@ -256,3 +256,16 @@ async def test_a_later_tokens_addresses_are_contacted_after_a_restart(tmp_path, 
     with trio.move_on_after(1):
         await Seeds([]).run(host, told.extend)
     assert told == [Address("192.0.2.9", 7947)]
+
+
+@pytest.mark.parametrize(("named", "down", "lookups"), [(1, 1, 7), (1, 2, 1), (0, 2, 1), (None, 2, 7)])
+async def test_a_name_is_looked_up_often_only_while_it_may_lead_to_a_missing_host(
+    autojump_clock, named, down, lookups
+):
+    world = World(3)
+    host = world.hosts[0]
+    world.down.add(world.hosts[down].me)
+    resolver = Resolver(home=None if named is None else [host.members[world.hosts[named].me].address.host])
+    with trio.move_on_after(65):
+        await Seeds(["home"], resolver).run(host, lambda _: None)
+    assert len(resolver.asked) == lookups

@@ -1,0 +1,92 @@
+"""Sites whose connections differ: a distant server, and homes that have only a dynamic DNS name."""
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.homes import Home
+from meshctl.lab.host import wait_for
+from meshctl.lab.ping import Ping
+from meshd.core.plan import tunnel
+from meshd.model import text_ip
+from tests.lab import wireguard
+from tests.lab.lines import NAME, LongLine, forward_ports, publish
+from tests.lab.sites import RESUMES_S, TWO_SERVERS, carries, member, reaches, relay_of, sites, talk
+from tests.support.advice import ends
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
+
+
+def sends_through(host, relay, peer):
+    """Return whether WireGuard on ``host`` has the peer's address at this relay as its endpoint."""
+    ids = (bytes.fromhex(member(host, each)["id"]) for each in (relay, peer))
+    return text_ip(tunnel.relayed(*ids)) in host.run("wg", "show", wireguard.device(host), "endpoints").stdout
+
+
+@pytest.mark.guest
+def test_busy_homes_move_to_the_nearer_relay(tmp_path):
+    with sites(tmp_path, 4, TWO_SERVERS) as site:
+        *servers, one, other = site.hosts
+        pair = site.containers("blue", one, other)
+        talk(*pair, seconds=300)
+        distant = site.lab.host(relay_of(one, other))
+        (near,) = {*servers} - {distant}
+        LongLine(site, distant, 200)
+        traffic = [Ping(a.ns, b.v4, every_ms=50) for a, b in (pair, pair[::-1])]
+        wait_for("the move", 2 * RESUMES_S, lambda: member(one, other)["via"] == near.name)
+        reaches(one, other, "relay", near)
+        # The distant relay keeps working for 30 s, and its late packets must not draw WireGuard back.
+        for a, b in ((one, other), (other, one)):
+            wait_for("WireGuard follows", 15, lambda a=a, b=b: sends_through(a, near, b))
+        assert all(sends_through(one, near, other) and sends_through(other, near, one) for _ in range(10))
+        assert all(each.result().received for each in traffic)
+        assert carries(*pair)
+        with site.unplugged(near):
+            reaches(one, other, "relay", distant)
+            talk(*pair)
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        pytest.param((Home(1, (1,)), Home(2, (2, 3), random_ports=True)), id="1+2", marks=pytest.mark.guest),
+        pytest.param((Home(1, (1, 4)), Home(2, (2, 3))), id="2+2"),
+    ],
+)
+def test_two_homes_need_only_forwarded_ports_and_a_name(tmp_path, layout):
+    with sites(tmp_path, sum(len(home.hosts) for home in layout), layout, bare=True) as site:
+        first, second, *_ = site.hosts
+        forward_ports(site, first)
+        publish(site.hosts, site.public(first))
+        site.join(first)
+        for host in site.hosts[1:]:
+            site.join(host, token_flags=("--address", NAME) if host.home != first.home else ())
+        containers = site.containers("blue")
+        talk(*containers, seconds=300)
+        for changed in ([first], [second], [first, second]):
+            for host in changed:
+                site.redial(host)
+            publish(site.hosts, site.public(first))
+            talk(*containers)
+        site.all_alive()
+        for host in site.hosts:
+            ends(host)
+
+
+def test_a_site_with_a_new_ipv6_address_is_found_by_its_name_through_a_firewall(tmp_path):
+    with sites(tmp_path, 3, (), families=dict.fromkeys((1, 2, 3), 6), bare=True) as site:
+        first, *others = site.hosts
+        old, new = first.address, wires.address(99, 6)
+        publish(others, old)
+        site.join(first)
+        for host in others:
+            site.join(host, token_flags=("--address", NAME))
+            unasked = f"ip6 saddr {new} meta l4proto {{ tcp, udp }} ct state new drop"
+            wires.nft(
+                host.ns,
+                f"table ip6 router {{ chain in {{ type filter hook input priority 0; {unasked}; }}; }}",
+            )
+        containers = site.containers("blue")
+        talk(*containers)
+        wires.batch(first.ns, [f"addr add {new}/64 dev eth0 nodad", f"addr del {old}/64 dev eth0"])
+        publish(others, new)
+        talk(*containers)
