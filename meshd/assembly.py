@@ -98,7 +98,7 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         endpoints.propagation,
         monitor.prober,
     )
-    lan_address = LanAddressFeature(cluster, services.service_table, services.data_plane.balancer.publishing)
+    lan_address = LanAddressFeature(cluster, services.service_table, services.data_plane)
     feeds = FeedsFeature(cluster, services.service_table, dns.resolver)
     kubernetes = KubernetesFeature(cluster)
     policy = PolicyFeature(

@@ -78,6 +78,7 @@ class Ruleset:
         self.chains = chains
         # Returns an nft script that adds rules to the tables of the given name. Setting it does not recreate
         # the tables, and neither does a release that lacks it. So the rules must be harmless to that release.
+        # It is called at every write, and a changed script is loaded in place.
         self.extension: Callable[[str], str] | None = None
         self.reduced: Sequence[Reduced] = ()  # smallest first; they get no extension
         self.on_attach = on_attach

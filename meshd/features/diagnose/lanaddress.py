@@ -8,13 +8,15 @@ from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed
 from meshd.features.diagnose.targets import Trace, lan_address
 from meshd.features.services.model import lanholders
+from meshd.model import HostId
 
 
 def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
     """Name the holder of the target's address. Having none is a fault, even if some machine answers."""
     if (ip := lan_address(trace.context, trace.target.ip)) is None:
         return
-    found = lanholders.describe(trace.cluster, ip, lanholders.all_claims(trace.cluster).get(ip, {}))
+    claims = lanholders.all_claims(trace.cluster).get(ip, {})
+    found = lanholders.describe(trace.cluster, ip, claims)
     detail = f"LAN address {found.address}: {found.reason}"
     if not answered and found.host == trace.source.host_name and (driver := _driver_on_same_lan(trace)):
         detail = (
@@ -23,12 +25,31 @@ def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
         )
         remedy = f"attach {trace.source.name} to the service's network too, and call the service by its name"
         yield Fault(Cause.ADDRESS, detail, found.host, remedy)
+    elif _is_behind_nat(trace, lanholders.holder(trace.cluster, claims)):
+        detail = (
+            f"{found.host} holds the LAN address {found.address} at another site, "
+            f"so from {trace.source.host_name} that address leads to another machine or to none"
+        )
+        remedy = "call the service by its name"
+        yield (
+            Step("address", "warn", detail, found.host, remedy)
+            if answered
+            else Fault(Cause.ADDRESS, detail, found.host, remedy)
+        )
     elif found.state == "held":
         yield Passed("address", f"{found.host} holds the LAN address {found.address}", found.host)
     elif found.state == "unattended" or (found.host and answered):
         yield Step("address", "warn", detail, found.host, found.advice)
     else:
         yield Fault(Cause.ADDRESS, detail, found.host, found.advice)
+
+
+def _is_behind_nat(trace: Trace, holder: HostId | None) -> bool:
+    """Return whether the source is on this host, and NAT hides the holder's IPv4 LAN from it."""
+    cluster = trace.cluster
+    if holder is None or trace.source.host != cluster.me.hex() or trace.family != 4:
+        return False
+    return cluster.members[holder].facts.hidden and holder in cluster.node.routes.topology.indirect
 
 
 def _driver_on_same_lan(trace: Trace) -> str:

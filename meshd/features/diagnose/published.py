@@ -22,7 +22,9 @@ from meshd.features.diagnose.checks import TRACE_AGAIN, follow
 from meshd.features.diagnose.facts import End, Facts, Path, Seen, Silence, State, Step, Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Place, Summary, best
 from meshd.features.diagnose.legs import FORWARD, Leg, Part, Traffic, Way
-from meshd.features.diagnose.targets import Trace, end_of, host_addresses, hosts_at, is_ours
+from meshd.features.diagnose.targets import Trace, end_of, host_addresses, hosts_at, is_ours, lan_address
+from meshd.features.hosts import queries
+from meshd.features.services import lancheck
 from meshd.features.services.model.table import service_id
 from meshd.model import EndpointId, HostId, Service, text_first
 from meshd.system.agent.tables import Tables
@@ -60,6 +62,9 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
     known = trace.target.host
     hosts = [bytes.fromhex(known)] if known else await hosts_at(trace.context, address, ask=ask)
     masqueraded = trace.network is not None and is_ours(cluster.networks.get(trace.network))
+    if masqueraded and (ip := lan_address(trace.context, address)):
+        translates, _ = await queries.ask_live(cluster, [own], lancheck.TRANSLATES, (ip, "tcp", port))
+        hosts = [own] if translates.get(own) else hosts
     if len(hosts) != 1 or (hosts == [own] and not masqueraded):  # a macvlan does not reach its own host
         return None
     client, name = source.ip, cluster.host_name(hosts[0])
@@ -147,7 +152,9 @@ async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
             return found
     seen = path.seen(entry.host, "out_bare")
     anonymous = outsider or entry.client != trace.sender.ip  # the policy sees an address, not an endpoint
-    if publisher and not publisher.service and anonymous and ownrules.is_policy(seen.dropping_rule):
+    dropped = anonymous and ownrules.is_policy(seen.dropping_rule)
+    # A service's backend may be on a third host, where the probes are not watched.
+    if publisher and entry.client and (dropped or publisher.service):
         found += await policy.for_client(trace, entry.client, servers[0], publisher.port)
     found += [] if best(found) else follow(_legs(path, published=publisher is not None, outsider=outsider))
     # A container that ignores its own host explains nothing if the probes never got as far as the container.

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from meshd.features.base import Feature, LazyPart
-from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 class LanAddressFeature(Feature):
     """Has exactly one host answer for each LAN address of a service."""
 
-    def __init__(self, cluster: Cluster, service_table: ServiceTable, publishing: Publishing) -> None:
+    def __init__(self, cluster: Cluster, service_table: ServiceTable, data_plane: DataPlane) -> None:
         def build() -> "LanAddressPart":
             from meshd.features.lanaddress.part import LanAddressPart
 
-            return LanAddressPart(cluster, service_table, publishing)
+            return LanAddressPart(cluster, service_table, data_plane)
 
         # Even an empty record of claims counts: its host may still have the nftables tables of a holder.
         self.part = LazyPart(
@@ -35,7 +35,7 @@ class LanAddressFeature(Feature):
     def hooks(self) -> Iterator[Hooks]:
         """Load the rest of the package when a service has a LAN address, or is about to get one."""
         yield from self.part.hooks()
-        yield Hooks(queries=[Deferred(("lan-address",), self._handlers)])
+        yield Hooks(queries=[Deferred(("lan-address", "lan-address-port"), self._handlers)])
 
     async def _handlers(self) -> list[Handler]:
         return (await self.part.get()).handlers

@@ -14,8 +14,10 @@ from meshd.core.swim.members import State
 from meshd.errors import KernelError, MeshdError
 from meshd.features.lanaddress.election import Action, Election, Situation, candidates, fitness
 from meshd.features.lanaddress.lan import Lan
+from meshd.features.lanaddress.translated import is_translated
 from meshd.features.lanaddress.wanted import Wanted
 from meshd.features.lanaddress.witness import RECENT_S
+from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model import lanholders
 from meshd.features.services.trust import state_is_current
 from meshd.model import HostId, Item, Kind, LanClaim, LanClaims, Version, text_ip
@@ -33,8 +35,8 @@ REVIEW_S = 5.0  # the longest time between steps; a port's opening, for example,
 class Keeper:
     """Holds, hands over and releases this host's LAN addresses."""
 
-    def __init__(self, cluster: Cluster, lan: Lan, wanted: Wanted) -> None:
-        self._cluster, self._lan, self._wanted = cluster, lan, wanted
+    def __init__(self, cluster: Cluster, lan: Lan, wanted: Wanted, data_plane: DataPlane) -> None:
+        self._cluster, self._lan, self._wanted, self._data_plane = cluster, lan, wanted, data_plane
         self._rng = random.Random(cluster.entropy(16))
         self._elections: dict[bytes, Election] = {}
         self._troubles: dict[bytes, tuple[float, str]] = {}  # until when this host is excused, and why
@@ -65,6 +67,13 @@ class Keeper:
         """Read the kernel again, because an interface or an address has changed."""
         self._survey_at = 0.0
         self.changed()
+
+    def translate(self) -> None:
+        """Update the addresses that this host translates for its containers."""
+        cluster = self._cluster
+        claims, indirect = lanholders.all_claims(cluster), cluster.node.routes.topology.indirect
+        found = {ip for ip in self._wanted if is_translated(cluster, indirect, claims.get(ip, {}))}
+        self._data_plane.translate(found)
 
     async def run(self) -> None:
         """Run the elections until cancelled."""
@@ -127,6 +136,7 @@ class Keeper:
 
     async def _step(self) -> float:
         """Run each election once, publish the claims, and return the time of the next step."""
+        self.translate()
         cluster, lan = self._cluster, self._lan
         wanted, claims = {*self._wanted}, lanholders.all_claims(cluster)
         if cluster.clock.now() >= self._survey_at or wanted != self._surveyed:

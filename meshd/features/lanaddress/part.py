@@ -8,7 +8,7 @@ from meshd.features.lanaddress.lan import Lan
 from meshd.features.lanaddress.reporter import Reporter
 from meshd.features.lanaddress.wanted import Wanted
 from meshd.features.services import lancheck
-from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
@@ -19,12 +19,16 @@ from meshd.system.agent.reports import DevicesChanged
 class LanAddressPart:
     """Runs this host's elections, and reports the results of all hosts."""
 
-    def __init__(self, cluster: Cluster, service_table: ServiceTable, publishing: Publishing) -> None:
-        wanted = Wanted(cluster.me, service_table, publishing)
+    def __init__(self, cluster: Cluster, service_table: ServiceTable, data_plane: DataPlane) -> None:
+        wanted = Wanted(cluster.me, service_table, data_plane.balancer.publishing)
         self.lan = Lan(cluster)
-        self.keeper = Keeper(cluster, self.lan, wanted)
+        self.keeper = Keeper(cluster, self.lan, wanted, data_plane)
+        data_plane.balancer.rules.defer(self.keeper.translate)  # so that a restart leaves no gap
         self.reporter = Reporter(cluster, service_table, wanted)
-        self.handlers = [lancheck.QUERY.answered_by(self.lan.examine)]
+        self.handlers = [
+            lancheck.QUERY.answered_by(self.lan.examine),
+            lancheck.TRANSLATES.answered_by(wanted.translates),
+        ]
         wanted.listeners.append(self.keeper.changed)
         if cluster.tasks.running:  # claims may have arrived while this code was loading
             self.reporter.claims_changed()

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Set
 
 from meshd.core.plan import portranges
 from meshd.core.state.families import version_of
+from meshd.features.services import lancheck
 from meshd.features.services.balancing.publishing import Publishing
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
@@ -44,6 +45,14 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
                 hosts = {each.endpoint.host for each in ready if each.address(version_of(ip))}
                 count, local = count + bool(hosts), local or self._me in hosts
         return count, local
+
+    async def translates(self, asked: lancheck.Port) -> bool:
+        """Return whether this host leads its containers' calls to a port straight to a service."""
+        ip, protocol, port = asked
+        ranges = (each for id_ in self._table for each in self._publishing.forwarded(id_))
+        return ip in self._publishing.lan_ips and any(
+            each.protocol == protocol and port in each.ports and each.has_address(ip) for each in ranges
+        )
 
     def udp_ports(self, ip: bytes) -> set[int]:
         """Return the UDP ports that the address's services publish on it."""

@@ -82,7 +82,8 @@ class PolicyFeature(Feature):
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
         self.policies = policies = Policies()
-        self.policy_ctx = PolicyContext(cluster, policies, service_ctx.service_table, resolver, other)
+        services, publishing = service_ctx.service_table, self.data_plane.balancer.publishing
+        self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing)
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
         self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
@@ -90,6 +91,8 @@ class PolicyFeature(Feature):
         self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
         self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
         self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
+        self.enforcer.tables.lan_ports = publishing.lan_ports
+        publishing.on_lan_change = self.enforcer.tables.lan_ports_changed
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
         resolver.directory.watch_of = self.domain_rules.watch_of
 

@@ -28,6 +28,10 @@ class Found(msgspec.Struct, frozen=True):
 
 QUERY = Query("lan-address", list[str], dict[str, Found])
 
+Port = tuple[bytes, str, int]  # a LAN address, a protocol and a port number
+TRANSLATES = Query("lan-address-port", tuple[bytes, str, int], bool)
+"""Asks a host whether it leads its containers' calls to that port straight to a service."""
+
 
 def in_use(services: Iterable[Service]) -> set[str]:
     """Return the LAN addresses of these services."""

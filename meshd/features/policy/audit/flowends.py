@@ -1,7 +1,7 @@
 """Finds out who was at the two ends of a denied flow, and whether the policy still denies it."""
 
 from collections.abc import Iterable
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple
 
 import msgspec
@@ -36,6 +36,7 @@ class FlowEnds:
 
     def __init__(self, ctx: PolicyContext, domain_rules: DomainRules, former: Iterable[Holder] = ()) -> None:
         self._tables = ctx.cluster
+        self._lan_ports = cache(ctx.publishing.lan_ports)
         self._former = [*former]
         self._policies, self._domains, self._other = ctx.policies, domain_rules, ctx.other
         self._networks: dict[NetworkId, _Holders] = {}
@@ -63,6 +64,10 @@ class FlowEnds:
         if destination.role is Role.SERVICE:
             targets = self._policies.of(network).services[destination.name].targets
             target = targets.get((denied.protocol, denied.port), denied.port)
+        for name, ip, ports in self._lan_ports(network) if egress else ():
+            called = (ip, ports.protocol) == (denied.ip, denied.protocol) and denied.port in ports.ports
+            if called and (service := self._policies.of(network).services.get(name)):
+                destination, target = End.of(name, service.peer_for(ip)), ports.target_of(denied.port)
         flow = Flow(
             network, "egress" if egress else "ingress", denied.audit, source, destination,
             denied.protocol, denied.port, target, group,

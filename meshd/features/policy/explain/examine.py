@@ -96,8 +96,8 @@ class PolicySnapshot(NamedTuple):
             return
         if source.peer == destination.peer and usual.verdict.allowed:
             service = self.policy.services[destination.service]
-            ip = next((ip for ip in service.ips if len(ip) == len(source.peer.ip)), b"")
-            itself = FlowEnd(f"{source.name} (arriving from the service's address)", service.peer(ip))
+            name = f"{source.name} (arriving from the service's address)"
+            itself = FlowEnd(name, service.peer_for(source.peer.ip))
             yield self._outcome(itself, destination, port)
         for each in dict.fromkeys((port, usual.ports)) if direct else ():
             yield self._outcome(source, destination._replace(service=""), each)
@@ -130,8 +130,7 @@ class PolicySnapshot(NamedTuple):
         verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
         if service is None or target is None:
             return Outcome(source, destination._replace(service=""), port, verdict)
-        ips = (ip for ip in service.ips if len(ip) == len(source.peer.ip))
-        first = decide(self.policy, source.peer, service.peer(next(ips, b"")), port.protocol, target)
+        first = decide(self.policy, source.peer, service.peer_for(source.peer.ip), port.protocol, target)
         both = Verdict(
             dropped=first.dropped + tuple(each for each in verdict.dropped if each == INGRESS),
             audited=first.audited + tuple(each for each in verdict.audited if each == INGRESS),

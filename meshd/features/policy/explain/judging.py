@@ -21,7 +21,7 @@ from meshd.features.policy.audit.suggest import Suggester
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
 from meshd.features.policy.enforce.newrules import CAPABILITY
-from meshd.features.policy.explain import kubecalls, kubeservices
+from meshd.features.policy.explain import kubecalls, kubeservices, published
 from meshd.features.policy.explain.examine import (
     FlowEnd,
     Outcome,
@@ -39,6 +39,7 @@ from meshd.features.policy.model.selectors import (
     ALL_PORTS,
     DOMAIN_PREFIX,
     ICMP,
+    OUTSIDE,
     TCP,
     UDP,
     Form,
@@ -84,11 +85,11 @@ def snapshot_of(
     cluster = ctx.cluster
     if endpoints is None:
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
-    published = {each.name: each.published for each in ctx.service_table.on(network).values()}
+    ports = {each.name: each.published for each in ctx.service_table.on(network).values()}
     policy = ctx.policies.of(network)
     hosts = host_addresses(cluster.hosts.values())
     return PolicySnapshot(
-        cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), published, hosts
+        cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), ports, hosts
     )
 
 
@@ -143,15 +144,15 @@ async def judge_with_lookups(
         return (await judge_call(ctx, call, source))[0]
     service = scene.policy.services.get(ends[0].value) if ends[0].form is Form.NAME_OR_SERVICE else None
     meant = [ends[0], *([service.backends] if service else [])]
-    callers = (
+    callers = [
         each
         for each in scene.endpoints
         if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
-    )
+    ]
     scene = scene._replace(resolved=await _resolved(ctx, id_, callers, ends[1]))
     own = _judgement(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
     if not ctx.other.covers(id_):
-        return own
+        return await _behind_address(ctx, own, scene, callers, _single_address(ends[1]), ports)
     found = _combined(
         own, await ctx.other.test(id_, _flows(scene, ends, ports)), f"{source} to {destination}, {ports}"
     )
@@ -167,6 +168,45 @@ async def judge_with_lookups(
         note = "judged as an outside address, because kube-proxy's rules have no Service for it"
         return msgspec.structs.replace(found, reason=f"{found.reason} ({note})")
     return found
+
+
+async def _behind_address(
+    ctx: PolicyContext,
+    own: Judgement,
+    scene: PolicySnapshot,
+    callers: Sequence[Endpoint],
+    ip: bytes,
+    ports: Ports,
+) -> Judgement:
+    """Follow calls to an address that may have published ports, or say that they were not followed."""
+    if not ip or (peer := address_peer(scene.network, ip)).role is not Role.OUTSIDE:
+        return own
+    if arrivals := await published.arrivals(ctx, callers, ip, ports):
+        return await _with_arrivals(ctx, own, arrivals, ports)
+    if not (callers and peer.internet) and published.may_arrive(ctx, ip, ports):
+        note = (
+            "judged as an outside address; if a host has it, the policy behind its published port applies too"
+        )
+        return msgspec.structs.replace(own, reason=f"{own.reason} ({note})")
+    return own
+
+
+async def _with_arrivals(
+    ctx: PolicyContext, leaving: Judgement, arrivals: Sequence[published.Arrival], ports: Ports
+) -> Judgement:
+    """Combine the verdict on calls to an outside address with those behind its published ports."""
+    found = []
+    for each in arrivals:
+        source = parse_selector(text_ip(each.source)) if each.source else OUTSIDE
+        scene, ends = snapshot_of(ctx, each.network), (source, parse_selector(text_ip(each.destination)))
+        one = _judgement(ctx.cluster, each.network, scene, scene.examine(*ends, each.ports), ends, each.ports)
+        found.append(msgspec.structs.replace(one, reason=f"{one.reason} ({each.note})") if each.note else one)
+        await trio.lowlevel.checkpoint()
+    # A service's own ports on its LAN address need no rule for that address.
+    width = ports.last - ports.first if ports.first else None
+    if not arrivals or any(each.note or each.ports.last - each.ports.first != width for each in arrivals):
+        found.append(leaving)
+    return min(found, key=lambda each: (each.allowed, not each.audit))
 
 
 def _single_address(end: Selector) -> bytes:
@@ -312,7 +352,8 @@ def _question(
 async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     """Judge the flow that `meshctl trace` probes.
 
-    Returns None if the network has no isolation, or if the target is a service without backends.
+    Returns None if the network has no isolation, if the target is a service without backends, or if the
+    verdict depends on a host that does not answer.
     """
     source, target, ip = flow.source, flow.target, flow.target_ip
     if (end := source or target) is None or not ctx.policies.of(end.network).isolations:
@@ -331,6 +372,12 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     ports = Ports(UDP if flow.udp else TCP, flow.port, flow.port) if flow.port else Ports(ICMP)
     outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
     found = _judgement(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
+    try:
+        arrivals = await published.arrivals(ctx, [source], ipaddress.ip_address(ip).packed, ports)
+    except Unavailable:
+        return None
+    # The trace follows the other calls to the host that publishes the port, and asks again there.
+    found = await _with_arrivals(ctx, found, [each for each in arrivals if not each.note], ports)
     return Ruling(found.allowed, found.reason, found.remedy)
 
 

@@ -40,6 +40,10 @@ class Served(NamedTuple):
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
         return Peer(Role.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
 
+    def peer_for(self, ip: bytes) -> Peer:
+        """Return ``peer`` for the service's address in the same family as ``ip``."""
+        return self.peer(next((each for each in self.ips if len(each) == len(ip)), b""))
+
 
 def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
     """Expand a rule into permits: simpler rules with one port range and no service names.

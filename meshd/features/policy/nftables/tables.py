@@ -16,10 +16,11 @@ from meshd.features.policy.model.decide import EGRESS, INGRESS, Mode
 from meshd.features.policy.model.peers import endpoint_peer
 from meshd.features.policy.model.records import Policies, Update
 from meshd.features.policy.model.requests import check_attach
-from meshd.features.policy.nftables import groups, hostreplies, masqueraded, reusedports
+from meshd.features.policy.nftables import groups, hostreplies, lanports, masqueraded, reusedports
 from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
 from meshd.features.policy.nftables.classes import ClassNumbers, Index, NetworkElements, Side
 from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, reduced_forms
+from meshd.features.services.balancing.publishing import LanPorts
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
 
 DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
@@ -51,7 +52,7 @@ class PolicyTables(Ruleset):
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
-        self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
+        self.extension = self._extension
         self.reduced = reduced_forms(self)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
@@ -68,6 +69,8 @@ class PolicyTables(Ruleset):
         """The answers that local endpoints have received for the names in domain rules."""
         self.host_addresses: Callable[[], Set[bytes]] = frozenset
         """Returns the hosts' own public addresses."""
+        self.lan_ports: Callable[[NetworkId], Sequence[LanPorts]] = lambda _: ()
+        self._judges_lan_ports = False  # whether an endpoint has needed the rules of lanports.py
         self._me = me
         self._policies = policies
         self._networks = networks
@@ -126,6 +129,11 @@ class PolicyTables(Ruleset):
         """Note that the hosts' own addresses may have changed."""
         if self._elements:
             self.defer(self._put_hosts)
+
+    def lan_ports_changed(self) -> None:
+        """Note that the ports on LAN addresses, or the verdicts on them, may have changed."""
+        if self.ports:
+            self.defer(self._put_all_lan_ports)
 
     def lookups_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
         """Note that a local endpoint's names for these addresses have changed."""
@@ -223,6 +231,8 @@ class PolicyTables(Ruleset):
             if update.service:
                 self._put_service(update.network, update.service)
             self._flush_soon(update.network)
+            if self._judges_lan_ports:
+                self.lan_ports_changed()
 
     @contextlib.contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
@@ -281,6 +291,21 @@ class PolicyTables(Ruleset):
         for ip in ips if restricted else ():
             self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
 
+    def _extension(self, table: str) -> str:
+        script = hostreplies.extension(table) + reusedports.extension(table)
+        return script + lanports.extension(table) if self._judges_lan_ports else script
+
+    def _put_all_lan_ports(self) -> None:
+        for port in self.ports.values():
+            self._put_lan_ports(port)
+
+    def _put_lan_ports(self, port: Port) -> None:
+        policy, wanted = self._policies.of(port.network), list[Element]()
+        for side in (each for each in port.sides if each.way == OUT):
+            wanted += lanports.elements(self, policy, side, self.lan_ports(port.network))
+        self._judges_lan_ports |= bool(wanted)
+        self.put(("lan", port.name), dict.fromkeys(wanted, b""))
+
     def _put_groups(self, id_: NetworkId) -> None:
         """Update the nftables set elements for a network's rules to multicast and broadcast addresses."""
         wanted: Iterable[Element] = ()
@@ -314,6 +339,7 @@ class PolicyTables(Ruleset):
             staying = port.sides if port and port.network == before.network else frozenset()
             self._elements[before.network].put_sides(before.sides, staying & before.sides)
             self._put_resolved(before, self.lookups.get(id_, ()), None)
+            self.put(("lan", before.name), {})
             self._stale_networks.add(before.network)
         if port is not None:
             self.ports[id_] = port
@@ -322,6 +348,7 @@ class PolicyTables(Ruleset):
             stayed = before.sides if before and before.network == port.network else frozenset()
             self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)
             self._put_resolved(port, self.lookups.get(id_, ()), self.lookups.get(id_))
+            self._put_lan_ports(port)
             self._stale_networks.add(port.network)
 
     def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:

@@ -6,7 +6,7 @@
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 
-from meshd.core.plan import portranges
+from meshd.core.plan import names, portranges
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.served import Claim, Served
@@ -55,6 +55,7 @@ class Balancer:
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[tuple[ServiceId, bool], flows.Targets] = {}  # the flag is true for published ports
+        self._own: dict[NetworkId, EndpointId] = {}  # this host's --host-access endpoints
         self._hosts: Collection[HostId] = ()
         self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
 
@@ -189,8 +190,16 @@ class Balancer:
 
     def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
-            self.rules.put(("local", id_), elements.of_local(self.rules, endpoint.network, endpoint))
+            network, changed = endpoint.network, {id_: endpoint}
+            if endpoint.ifname == names.host(network):
+                self._own[network] = id_
+                changed = {
+                    each: self._endpoints[each] for each in self._endpoints.at(network, self._me)
+                } | changed
+            for each, local in changed.items():
+                self.rules.put(("local", each), elements.of_local(self.rules, local, self._own.get(network)))
         else:
+            self._own = {network: own for network, own in self._own.items() if own != id_}
             self.rules.put(("local", id_), {})
 
     @contextmanager

@@ -65,6 +65,12 @@ class DataPlane:
         """Give the load balancer the current list of hosts, any of which may forward clients here."""
         self.balancer.set_hosts(self._cluster.hosts)
 
+    def translate(self, lan_ips: Set[bytes]) -> None:
+        """Set the LAN addresses that this host translates, and move the UDP flows that go to their holder."""
+        if lan_ips != self.balancer.publishing.lan_ips:
+            self.balancer.publishing.translate(lan_ips)
+            self._review_all_flows()
+
     def _refresh(self, id_: ServiceId) -> None:
         served, balancer = self._served, self.balancer
         before, service = served.services.get(id_), self._table.get(id_)
@@ -251,6 +257,7 @@ class DataPlane:
         answering = {ip for _, ip in self._answering} - gone
         services = self._served.services.values() if stale else ()
         lan_ips = {ip for each in services for ip in lanspec.packed(each.lan_addresses)}
+        translated = self.balancer.publishing.lan_ips
 
         def awaits_answer(flow: ConntrackEntry) -> bool:
             return flow.reply_src in answering and not flow.replied
@@ -258,6 +265,8 @@ class DataPlane:
         def is_stale(flow: ConntrackEntry, local: Set[bytes]) -> bool:
             if flow.is_redirected and flow.dst in lan_ips:  # this host may get the address back
                 local = lan_ips
+            elif flow.dst in translated and flow.src not in local:
+                local = translated
             return stale.is_stale(flow, local) and not awaits_answer(flow)
 
         await reconciler.settled()

@@ -11,7 +11,7 @@ from meshd.core.plan.served import SERVICES_MAC, entry_mac
 from meshd.core.state.families import version_of
 from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.features.services.model.table import Backend
-from meshd.model import Endpoint, HostId, Network, NetworkId, Service
+from meshd.model import Endpoint, EndpointId, HostId, Network, Service
 
 
 def address_in(endpoint: Endpoint, version: int) -> bytes | None:
@@ -115,12 +115,18 @@ def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Eleme
     }
 
 
-def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements:
-    """Return the nftables set elements that let a local endpoint exchange packets with services."""
+def of_local(rules: Ruleset, endpoint: Endpoint, own: EndpointId | None) -> Elements:
+    """Return the nftables set elements that let a local endpoint exchange packets with services.
+
+    ``own`` is this host's --host-access endpoint on the network, if there is one.
+    """
+    network = endpoint.network
+    devices = [names.vxlan(network), *([names.veth(own)] if own else [])]
     found: Elements = {}
     for ip in endpoint.ips:
         found[rules.key(f"locals{version_of(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
-        found[rules.key(f"macs{version_of(ip)}", ip)] = endpoint.mac
+        for device in devices:
+            found[rules.key(f"macs{version_of(ip)}", device, ip)] = endpoint.mac
     if endpoint.ifname == names.host(network):
         found |= {rules.key(name, endpoint.mac): b"" for name in ("watched", "own")}
     return found

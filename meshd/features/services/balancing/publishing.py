@@ -4,16 +4,26 @@ Each ``--publish`` of a service is a claim. A port of a claim stays closed while
 may be using it, and while an older service claims it too, which happens only if hosts published it at once.
 """
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from typing import NamedTuple
 
 from meshd.core.plan import portranges
-from meshd.core.plan.elements import Elements
+from meshd.core.plan.elements import Elements, for_ip
 from meshd.core.plan.portranges import PortRange
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.served import Claim, Served, claims_of
 from meshd.features.services.balancing import elements, pools
+from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import Backend, ServiceId
-from meshd.model import HostId, Service
+from meshd.model import HostId, NetworkId, Service
+
+
+class LanPorts(NamedTuple):
+    """Ports of a service's LAN address that this host translates for its containers."""
+
+    service: str
+    ip: bytes
+    ports: PortRange  # they lead to the backends' ports
 
 
 class Publishing:
@@ -26,6 +36,9 @@ class Publishing:
         self.closed: dict[Claim, Set[int] | None] = {}
         """Each claim's ports that may be in use, or None for an unchecked claim from start-up."""
         self._open: dict[ServiceId, list[PortRange]] = {}  # host ports -> the backends' ports
+        self.lan_ips: Set[bytes] = frozenset()
+        """The LAN addresses that this host translates for its containers, whichever host holds them."""
+        self.on_lan_change: Callable[[], None] = lambda: None  # called when ``lan_ports`` may have changed
 
     def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
         """Handle a changed record, which ``served`` already has. Return the other affected services."""
@@ -69,6 +82,23 @@ class Publishing:
         """Return a service's open host ports, mapped to the backends' ports."""
         return self._open.get(id_, ())
 
+    def translate(self, ips: Set[bytes]) -> None:
+        """Replace ``lan_ips``."""
+        self.lan_ips = ips
+        self._rules.put("lan", {self._rules.key(for_ip("lan", ip), ip): b"" for ip in ips})
+        self.on_lan_change()
+
+    def lan_ports(self, network: NetworkId) -> list[LanPorts]:
+        """Return the open ports of a network's services on those of their addresses in ``lan_ips``."""
+        return [
+            LanPorts(service.name, ip, ports)
+            for id_ in (self._open if self.lan_ips else ())
+            if (service := self._served.services[id_]).network == network
+            for ip in lanspec.packed(service.lan_addresses)
+            for ports in self._open[id_]
+            if ip in self.lan_ips and ports.has_address(ip)
+        ]
+
     def balance(self, id_: ServiceId, backends: Sequence[Backend]) -> None:
         """Recompute the set elements that forward a service's open host ports to its backends."""
         found: Elements = {}
@@ -90,6 +120,8 @@ class Publishing:
                 pooled = (each for each in ranges if elements.is_pooled(service, each))
                 found = pools.of_entries(self._rules, service, pooled)
             self._rules.put(("entries", id_), found)
+        if ids and self.lan_ips:
+            self.on_lan_change()
         return ids
 
     def _open_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRange]:

@@ -20,7 +20,9 @@ would be simpler, but the kernel validates all of it at every change. The hash h
 connections keep their backends even if conntrack is flushed. A connection without a backend is rejected. On
 an internal network ``reject`` has no route to the client, so the connection is sent to port 0 of the name
 server's address instead, where no socket can listen. poolrules.py continues these chains for port ranges,
-ports that are published on an address, and affinity.
+ports that are published on an address, and affinity. The chain ``lan_address`` treats containers' calls to a
+LAN address alike on its holder and on other hosts. It follows the DNS redirect, because that address may be
+the containers' resolver.
 
 ``published``. The host that a client calls is the *entry host*. It forwards packets to a remote backend from
 a source MAC of its own, its *entry MAC*. The backend's host tracks the connection in a separate conntrack
@@ -98,7 +100,8 @@ ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host acc
 
 	chain m_sending {
 		ether daddr SERVICES_MAC ether daddr set meta mark map @m_marked meta mark set 0
-		ether saddr set IPV saddr map @m_macsV accept
+		ether saddr set oifname . IPV saddr map @m_macsV accept
+		ether saddr set iifname . IPV saddr map @m_macsV accept
 		IPV daddr @m_remoteV ether saddr set ENTRY_MAC
 		accept
 	}
@@ -109,7 +112,13 @@ _INET = """\
 		type nat hook prerouting priority dstnat - 10; policy accept;
 		tcp flags & syn == 0 IPV saddr . tcp sport . IPV daddr . tcp dport @m_endedV goto m_ended
 		iifname . IPV daddr @m_reachableV goto m_service
+		iifname "BRIDGES*" IPV daddr @m_lanV accept
 		jump m_host_port
+	}
+
+	chain m_lan_address {
+		type nat hook prerouting priority dstnat - 3; policy accept;
+		iifname "BRIDGES*" IPV daddr @m_lanV meta l4proto . th dport @m_portsV goto m_published
 	}
 
 	chain m_output {
@@ -224,7 +233,9 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
         per_family = {
             "targets": SetSpec("bridge", (mac, ip)),  # the MAC and address of each service and backend
             "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint's (MAC, IP) -> gateway's MAC
-            "macs": SetSpec("bridge", (ip,), (mac,)),  # local endpoint's address -> its MAC
+            # (VXLAN device or the host's own port, address of a local endpoint on that network) -> its MAC.
+            # Callers from other networks must get the entry MAC instead, or their replies would be lost.
+            "macs": SetSpec("bridge", ("ifname", ip), (mac,)),
             "remote": SetSpec("bridge", (ip,)),  # addresses of published services' backends on other hosts
             "addresses": SetSpec("inet", (ip,)),  # the addresses of services
             "reachable": SetSpec("inet", ("ifname", ip)),  # (network's bridge, service's address) pairs
@@ -234,6 +245,7 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
             # The client's and the called address and port of connections whose backend is gone (resets.py).
             "ended": SetSpec("inet", (ip, "inet_service", ip, "inet_service")),
             "ports": SetSpec("inet", port),  # published ports
+            "lan": SetSpec("inet", (ip,)),  # the LAN addresses that this host translates for its containers
             "port_sizes": SetSpec("inet", port, ("classid",)),
             "port_slots": SetSpec("inet", (*port, "classid"), backend),
             "backends": SetSpec("inet", (ip,)),  # the addresses of published services' backends

@@ -243,8 +243,8 @@ class Firewall:
         """Add ``extension`` to tables that lack it. Call ``current`` first. Raises KernelError."""
         if not (self.extension and self._text) or self._extended == _EXTENDED + _hash(self.extension):
             return
-        if self._extended:  # another version's
-            self._replace(self._text, self.elements)
+        if self._extended:  # another one, whose sets must be declared alike if they have the same name
+            self._change_form(self._text, self.elements)
             return
         epoch, self._epoch = self._epoch, None
         seals = (each for each in self._objects if _SEAL.match(each.name))

@@ -151,9 +151,9 @@ class RulesetTables:
             self._reduced, self._chains = reduced, chains
             self._text, firewall.extension = (reduced or ruleset).text(firewall.table), ""
             self._must_compare = True
-        if ruleset.extension and not (reduced or firewall.extension):
-            firewall.extension = ruleset.extension(firewall.table)
-            self._must_compare = True
+        if ruleset.extension and not reduced:
+            before, firewall.extension = firewall.extension, ruleset.extension(firewall.table)
+            self._must_compare |= firewall.extension != before
 
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)

@@ -383,3 +383,31 @@ async def test_a_deleted_address_is_missing_until_any_host_holds_it(world, autoj
     assert [each.what for each in await one.hooks.missing()] == [f"{ADDRESS}/32"]
     (holder,) = await holders(world)
     assert (holder is one, await one.hooks.missing()) == (connected, [])
+
+
+def translating(world):
+    return [bool(host.features.services.data_plane.balancer.publishing.lan_ips) for host in world.hosts]
+
+
+async def test_hosts_translate_an_address_only_while_it_is_the_services(world, autojump_clock):
+    one = world.hosts[0]
+    await create(one)
+    world.machines[IP] = b"laptop"
+    await holders(world)
+    assert (state(one)[1], translating(world)) == ("in-use", [False] * 3)
+    del world.machines[IP]
+    await holders(world)
+    assert translating(world) == [True] * 3
+    await prune(one, "version = 1\n[network.blue]\n")
+    await holders(world)
+    assert translating(world) == [False] * 3
+
+
+@pytest.mark.parametrize(("address", "expected"), [("192.168.1.50", False), (ADDRESS, True)])
+async def test_a_host_on_another_lan_translates_no_private_address(world, autojump_clock, address, expected):
+    for number, host in enumerate(world.hosts, 1):
+        host.kernel.lan_addresses.source = bytes((192, 168, 1, number))
+    world.hosts[2].kernel.lan_addresses.connected = False
+    await create(world.hosts[0], lan_addresses=(address,))
+    await holders(world)
+    assert translating(world) == [True, True, expected]
