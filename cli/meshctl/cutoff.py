@@ -48,10 +48,9 @@ def _relayed_only_here(client: Client) -> list[str]:
     """Return the hosts that this host relays for, if all other live hosts are behind NAT."""
     with suppress(Failed):
         alive = [each for each in client.get("members") if each.get("state") == "alive"]
-        if all(each.get("self") or each.get("behind_nat") for each in alive):
-            return [
-                printable(name) for each in alive if each.get("self") for name in each.get("relays_for", ())
-            ]
+        users = [name for each in alive if each.get("self") for name in each.get("relays_for", ())]
+        if all(each.get("self") or each.get("behind_nat") or each.get("path") == "lan" for each in alive):
+            return [*map(printable, users)]
     return []
 
 
@@ -64,12 +63,10 @@ def _list(endpoints: list[dict[str, Any]]) -> None:
     click.echo("\n".join(lines), err=True)
 
 
-def ask_to_continue(invocation: Invocation) -> None:
+def ask_to_continue(invocation: Invocation, instead: str = "stop the containers first") -> None:
     """On a terminal, raise Failed unless the user agrees to continue. Scripts are never asked."""
     if invocation.output == "json" or not terminal.interactive():
         return
     click.echo("Continue? [y/N] ", nl=False, err=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failed(
-            "cancelled; nothing was changed", "stop the containers first, or repeat the command with --yes"
-        )
+        raise Failed("cancelled; nothing was changed", f"{instead}, or repeat the command with --yes")

@@ -1,12 +1,13 @@
 """Commands that control the daemon and a host's membership: reload, drain, undrain, leave and forget."""
 
+import contextlib
 from typing import Any
 
 import click
 
-from meshctl import cutoff
+from meshctl import cutoff, terminal
 from meshctl.client import Client
-from meshctl.errors import Unreachable
+from meshctl.errors import Failed, Unreachable
 from meshctl.output import Invocation, forget_command
 from meshctl.params import MEMBER
 from meshctl.progress import progress
@@ -18,14 +19,25 @@ UNITS_SOCKET = "/run/meshd/api.sock"  # the socket of the daemon that systemd ru
 
 
 @click.command()
+@cutoff.yes_option
 @click.pass_obj
-def reload(invocation: Invocation) -> None:
+def reload(invocation: Invocation, yes: bool) -> None:
     """Reload the daemon's configuration file.
 
     Settings that can change at run time take effect immediately. The others are listed, and take effect after
     a restart. If the file is invalid, nothing changes.
+
+    The command warns if a setting may cut off a network that is in use. On a terminal, it asks first.
     """
+    warned = []
+    if terminal.interactive() and not yes:
+        with contextlib.suppress(Failed):  # the daemon is older, or the reload reports the same error
+            warned = invocation.client.get("reload")["warnings"]
+    if warned:
+        warn(*warned)
+        cutoff.ask_to_continue(invocation, "undo the change in meshd.toml, which a restart would apply too")
     _, found = invocation.client.post("reload")
+    warn(*(each for each in found.get("warnings", ()) if each not in warned))
     invocation.emit(found, lambda: _reload_lines(found))
 
 

@@ -65,12 +65,13 @@ class Reloaded(msgspec.Struct, frozen=True):
     """The result of a reload.
 
     ``changed`` lists the settings that were applied, and ``restart`` those that need a restart. ``notes`` are
-    one-line messages for the operator.
+    one-line messages for the operator. ``warnings`` name the networks that the settings may cut off.
     """
 
     changed: list[Changed]
     restart: list[Changed]
     notes: list[str]
+    warnings: list[str] = []
 
 
 def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
@@ -96,6 +97,24 @@ async def in_thread(read: Callable[[Path], T], source: Path) -> T:
     return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
 
 
+async def preview(cluster: Cluster) -> Reloaded:
+    """Return what a reload would do, and change nothing. Raises ConfigError."""
+    wanted, _, named = await in_thread(_read, cluster.source)
+    return _compare(cluster, wanted, named)
+
+
+def _compare(cluster: Cluster, wanted: Settings, named: keys.Keyring | None) -> Reloaded:
+    from meshd.features.hosts import cutoffs  # imported late because most daemons never reload
+
+    notes = (
+        [] if named is None else _keyring_notes(cluster.settings, cluster.node, wanted.gossip.keyring, named)
+    )
+    found = [*differences(cluster.settings, wanted)]
+    changed = [each for each in found if each.key in LIVE]
+    restart = [each for each in found if each.key not in LIVE]
+    return Reloaded(changed, restart, notes, cutoffs.predict(cluster, wanted))
+
+
 async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry: Expiry) -> Reloaded:
     """Read the configuration and keyring, and apply the settings that need no restart (LIVE).
 
@@ -105,12 +124,10 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     wanted, resolved, named = await in_thread(_read, source)
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
     told = await in_thread(founding.read, Path(wanted.gossip.keyring))
-    notes = (
-        [] if named is None else _keyring_notes(cluster.settings, cluster.node, wanted.gossip.keyring, named)
-    )
-    found = [*differences(cluster.settings, wanted)]
-    changed = [each for each in found if each.key in LIVE]
-    restart = [each for each in found if each.key not in LIVE]
+    result = _compare(cluster, wanted, named)
+    changed, restart = result.changed, result.restart
+    for warning in result.warnings:
+        log.warning("a new setting endangers a network", text=warning)
     settings = with_changes(cluster.settings, changed)
     logging.configure(settings.log)
     seeds.use(resolved | parse_all(told.extra_names))
@@ -128,10 +145,9 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     summary = f"{source} has settings that need a restart of meshd: {text}"
     cluster.alarms.update(RESTART, RESTART(summary, remedy="systemctl restart meshd") if restart else None)
     used, later = {each.key: each.after for each in changed}, [each.key for each in restart]
-    log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=notes)
+    log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=result.notes)
     if changed:
         cluster.events.publish("reloaded", changed=[each.key for each in changed])
-    result = Reloaded(changed, restart, notes)
     cluster.hooks.on_event(result)
     return result
 

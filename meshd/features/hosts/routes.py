@@ -10,7 +10,7 @@ from meshd.features.hosts import effective_config, expel, invitations, leave, op
 from meshd.features.hosts.expiry import Expiry
 from meshd.features.hosts.own_record import OwnRecord
 from meshd.features.hosts.ownaddress import OwnAddress
-from meshd.features.hosts.reload import Reloaded, reload
+from meshd.features.hosts.reload import Reloaded, preview, reload
 from meshd.features.hosts.ringkeys import RingFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
@@ -29,6 +29,11 @@ WITHOUT = Query("without", "Further hosts that do not get the new key: names or 
 async def _list_settings(cluster: Cluster, call: Call) -> list[effective_config.Setting]:
     """List the settings in effect, and those that wait for a reload or restart."""
     return await effective_config.settings(cluster)
+
+
+async def _preview_reload(cluster: Cluster, call: Call) -> Reloaded:
+    """Show what a reload would change, and which networks it may cut off."""
+    return await preview(cluster)
 
 
 async def _reload(
@@ -151,6 +156,7 @@ async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken
 
 ROUTES = (
     Route("GET", "/v1/settings", _list_settings),
+    Route("GET", "/v1/reload", _preview_reload),
     Route("POST", "/v1/reload", _reload, "reload"),
     Route("POST", "/v1/drain", _drain, "drain"),
     Route("POST", "/v1/undrain", _undrain, "undrain"),

@@ -87,3 +87,14 @@ def test_the_last_relay_between_homes_asks_before_it_leaves(daemon, second_serve
     daemon.answers |= {"GET /v1/endpoints": (200, []), "GET /v1/members": (200, members)}
     _, screen, changed = on_terminal(daemon, "leave", "n\n")
     assert ("relays for host3, host4" in screen, changed) == (asked, not asked)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "typed", "applied"),
+    [("reload", "n\n", False), ("reload", "y\n", True), ("reload -y", "n\n", True)],
+)
+def test_a_reload_asks_before_it_cuts_off_a_network(daemon, command, typed, applied):
+    daemon.answers |= dict.fromkeys(("GET /v1/reload", "POST /v1/reload"), (200, {"warnings": ["cuts blue"]}))
+    status, screen, changed = on_terminal(daemon, command, typed)
+    assert (status, changed, screen.count("cuts blue")) == (0 if applied else 1, applied, 1)

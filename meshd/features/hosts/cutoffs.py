@@ -1,0 +1,95 @@
+"""Predicts which networks in use a change of the settings would cut off, so that a reload can warn first."""
+
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address
+
+from meshd.config import PEERS_NAMED_MAX, Settings, is_interface
+from meshd.core.state.internet import is_public
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.swim.members import Member
+from meshd.model import text_first
+from meshd.system.agent.cluster import Cluster
+
+
+def predict(cluster: Cluster, wanted: Settings) -> list[str]:
+    """Return a warning for each setting in ``wanted`` that endangers a network in use."""
+    peers = [cluster.members[host] for host in cluster.alive() if host != cluster.me]
+    checks = _advertise, _relay, _ip_versions, _vxlan_port
+    return [warning for check in checks for warning in check(cluster, wanted, peers)]
+
+
+def _advertise(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+    new, own = wanted.gossip.advertise, cluster.members[cluster.me].address.host
+    if new == cluster.settings.gossip.advertise or (new or cluster.bound.host) == own:
+        return
+    direct = [peer for peer in peers if peer.id not in cluster.node.routes.topology.indirect]
+    if new is None:
+        outside = [peer for peer in direct if is_public(peer.facts.address)]
+        if cut := _shared(cluster, outside, only_plain=True):
+            yield f"removing gossip.advertise may cut off {cut}: only encrypted networks cross NAT without it"
+    elif cut := _shared(cluster, direct, only_plain=True):
+        yield (
+            f"gossip.advertise may cut off {cut}, because all hosts then send to {new} instead of {own}; to "
+            f"let a host at another site join, undo the setting and run: meshctl token --address {new}"
+        )
+
+
+def _relay(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+    if wanted.wireguard.relay or not cluster.settings.wireguard.relay:
+        return
+    users = {peer.id for peer in peers if cluster.me in peer.facts.relays}
+    spare = [peer.facts for peer in peers if peer.id not in users and not peer.facts.no_relay]
+    if any(cluster.members[host].facts.hidden for host in users):
+        spare = [facts for facts in spare if is_public(facts.address) and not facts.hidden]
+    names = sorted(
+        network.name
+        for id_, network in cluster.networks.items()
+        if is_encrypted(network) and len(users & cluster.endpoints.hosts_on(id_)) > 1
+    )
+    if names and not spare:
+        yield (
+            f"wireguard.relay may cut off {_networks(names)} between {cluster.host_names(users)}, because no "
+            "other relay is known; keep relay = true until another host that they all reach has joined"
+        )
+
+
+def _ip_versions(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+    def versions(settings: Settings) -> set[int]:
+        bind, second = settings.gossip.bind, settings.gossip.second_bind
+        main = cluster.bound.host if bind is None or is_interface(bind) else bind
+        return {ip_address(each).version for each in (main, second) if each}
+
+    for lost in versions(cluster.settings) - versions(wanted):
+        if cut := _shared(
+            cluster, (peer for peer in peers if ip_address(peer.facts.address).version == lost)
+        ):
+            yield (
+                f"a restart may cut off {cut}, because this host then has no IPv{lost} address for gossip; "
+                "keep one in gossip.bind or gossip.second_bind"
+            )
+
+
+def _vxlan_port(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+    port = wanted.vxlan.port
+    others = (
+        peer for peer in peers if peer.id in cluster.hosts and cluster.hosts[peer.id].vxlan_port != port
+    )
+    if port != cluster.settings.vxlan.port and (cut := _shared(cluster, others)):
+        yield f"a restart will cut off {cut}, because vxlan.port differs there; use one port on all hosts"
+
+
+def _shared(cluster: Cluster, peers: Iterable[Member], *, only_plain: bool = False) -> str:
+    """Name the overlays that this host shares with any of ``peers``, and those peers. Return "" for none."""
+    ids, names, hosts = {peer.id for peer in peers}, [], set()
+    for id_ in cluster.networks_in_use():
+        network = cluster.networks.get(id_)
+        if network is None or network.driver != "overlay" or (only_plain and is_encrypted(network)):
+            continue
+        if there := ids & cluster.endpoints.hosts_on(id_):
+            names.append(network.name)
+            hosts |= there
+    return f"{_networks(sorted(names))} between this host and {cluster.host_names(hosts)}" if names else ""
+
+
+def _networks(names: list[str]) -> str:
+    return f"{'networks' if names[1:] else 'network'} {text_first(names, PEERS_NAMED_MAX)}"
