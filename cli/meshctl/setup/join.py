@@ -41,6 +41,7 @@ BOOT_COPY = "/run/meshd/state"  # the daemon's copy of STATE_DIR, from which it 
 VXLAN_PORT = 4789  # the daemon's default VXLAN port, which init does not change
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
+PATH_WITHIN_S = 5.0
 # The start of the daemon's warning that an untrusted operator key signed the ring key.
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key"
 
@@ -379,6 +380,13 @@ def _silence_hint(given: Token, members: list[dict[str, Any]]) -> str:
     )
 
 
+def _wait_for_path(client: Client) -> None:
+    """Wait until a member has answered a probe through NAT. Before that, an attach would get no address."""
+    until = time.monotonic() + PATH_WITHIN_S
+    while time.monotonic() < until and not any(each.get("rtt_ms") for each in client.get("members")):
+        time.sleep(LOOK_EVERY_S)
+
+
 def _wait_for_others(
     client: Client, given: Token, started: bool, existing: ExistingConfig | None, *, again: bool
 ) -> list[str] | None:
@@ -409,6 +417,8 @@ def _wait_for_others(
         if alive or (existing is not None and not again and (others or (found and existing.first))):
             if others and not alive:
                 warn("no other member is reachable now, and meshd keeps trying; see: meshctl status")
+            if alive and any(each.get("self") and each.get("behind_nat") for each in found):
+                _wait_for_path(client)
             return alive
         if time.monotonic() >= until:
             raise Failed(

@@ -15,6 +15,7 @@ from meshd.core.swim.members import Member
 from meshd.features.hosts.peers import accepting_tcp
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.servers import servers_of
 
 T = TypeVar("T", bound=Hashable)
 
@@ -233,10 +234,13 @@ class AddressChecks:
 def needs_advertise(cluster: Cluster, peer: Member) -> bool:
     """Return whether a host behind NAT should advertise its public address.
 
-    Only a plain overlay needs that, and only a host that has the public address to itself can do it.
+    Only a plain overlay needs that, and only a host that has the public address to itself can do it. It is no
+    use to a host in a home, which gets no VXLAN packets anyway.
     """
     seen_at = cluster.node.routes.topology.seen_at
     if not peer.facts.hidden or not seen_at.get(peer.id) or [*seen_at.values()].count(seen_at[peer.id]) > 1:
+        return False
+    if servers_of(cluster):
         return False
     shared = map(cluster.networks.get, cluster.networks_in_use() & {*cluster.endpoints.networks_of(peer.id)})
     return any(each is not None and each.driver == "overlay" and not is_encrypted(each) for each in shared)

@@ -166,7 +166,7 @@ class HostsFeature(Feature):
                 Job(partial(operators.update_alarm, cluster)),
                 Job(partial(address_checks.test_public_addresses, cluster)),
                 Job(check_addresses),
-                Job(partial(check_tcp, cluster), polls=lambda: cluster.peers.streams.failures),
+                Job(partial(check_tcp, cluster, set()), polls=lambda: cluster.peers.streams.failures),
                 Job(
                     lambda: cluster.alarms.update(
                         reinstalled.REPLACED,

@@ -11,6 +11,7 @@ from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.servers import servers_of
 
 NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
 ALONE = AlarmKind("alone", check="peers")
@@ -43,10 +44,11 @@ def duplicate_names_alarm(members: Iterable[Member]) -> Alarm | None:
     )
 
 
-def check_tcp(cluster: Cluster) -> None:
+def check_tcp(cluster: Cluster, retried: set[HostId]) -> None:
     """Raise or clear the alarm about live peers that accept no TCP connection. Call periodically.
 
     Only peers whose latest connection failed are tried again, so a healthy cluster sends nothing for this.
+    ``retried`` remembers those peers between calls.
     """
     failures = cluster.peers.streams.failures
     for host in [*failures]:
@@ -54,6 +56,10 @@ def check_tcp(cluster: Cluster) -> None:
             del failures[host]
         elif member.state == State.SUSPECT or member.restarting(cluster.clock.now()):
             failures[host] = 0  # its daemon may be down, so these failures say nothing about TCP
+        elif host in cluster.node.routes.topology.indirect and host not in retried:
+            failures[host] = 0  # after a join or a restart, the tunnel works a little later than gossip
+    retried.clear()
+    retried.update(failures)
     for host in [*failures][:TCP_RETRIES]:
         cluster.tasks.background(cluster.peers.streams.check, host, cluster.members[host].address)
     names = sorted(cluster.host_name(host) for host, count in failures.items() if count >= TCP_FAILURES)
@@ -93,17 +99,16 @@ class NoPeersWatch:
     def check(self, cluster: Cluster) -> Alarm | None:
         """Return an alarm if this host knows peers, but none of them has been alive for SOLITUDE_TOLD_S.
 
-        If this host is behind NAT and knows peers that are not, only those count: it reaches other sites
-        through them.
+        If this host is behind NAT and knows servers, only those count: it reaches other sites through them.
         """
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
         alive = {*cluster.alive()} - {cluster.me}
-        servers = [member for member in others if mine.facts.hidden and not member.facts.hidden]
+        servers = servers_of(cluster)
         lost = "none of the other hosts is reachable"
         if servers and alive:
             others, alive = servers, alive & {member.id for member in servers}
-            lost = "this host is behind NAT, and no host that is not behind NAT is reachable"
+            lost = "this host is behind NAT, and no host with a public address is reachable"
         if not others or alive:
             self._since = None
             return None
@@ -115,7 +120,8 @@ class NoPeersWatch:
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
         forget = shell.forget(others[0].facts.name) if len(others) == 1 else shell.forget()
         moved = (
-            "if a server has a new address, run `meshctl token` there, then run here: meshctl join TOKEN"
+            "if a server has a new address, run `meshctl token` there (with --address if it is behind NAT), "
+            "then run here: meshctl join TOKEN"
             if servers
             else "if they all have new addresses or a new port, "
             "put the current address of one in [gossip] seeds, then meshctl reload"

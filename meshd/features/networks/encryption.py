@@ -9,6 +9,7 @@ from meshd.errors import KernelError, Unavailable
 from meshd.model import Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.servers import servers_of
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
 
@@ -25,16 +26,16 @@ async def check(cluster: Cluster, network: Network) -> None:
 def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -> tuple[str, ...]:
     """Return a warning for an attach to a plain overlay that NAT or a relay keeps from reaching some hosts.
 
-    A host behind NAT warns about all such hosts, and any other host about those with endpoints there.
+    A host in a home warns about all such hosts, and any other host about those with endpoints there.
     """
     apart = cluster.node.routes.topology.indirect
     if not apart or network.driver != "overlay" or is_encrypted(network):
         return ()
-    hidden = cluster.members[cluster.me].facts.hidden
-    apart = apart - cluster.gone() if hidden else apart & cluster.endpoints.hosts_on(id_)
+    at_home = bool(servers_of(cluster))
+    apart = apart - cluster.gone() if at_home else apart & cluster.endpoints.hosts_on(id_)
     if not apart:
         return ()
-    why = "this host is behind NAT, and only" if hidden else "only"
+    why = "this host is behind NAT, and only" if at_home else "only"
     warning = (
         f"network {network.name} does not reach {cluster.host_names(apart)} from this host: {why} encrypted "
         "networks cross NAT and relays; to reach all hosts, use a network created with --encrypted"

@@ -16,6 +16,7 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import State
 from meshd.model import HostId, Network, NetworkId, text_first, text_id
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.servers import servers_of
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger()
@@ -69,7 +70,9 @@ class PathWatch:
 
     def _plain_overlays(self, peers: set[HostId]) -> Iterator[Alarm]:
         cluster = self._cluster
-        for id_ in sorted(cluster.networks_in_use()):
+        # A service is published on every host, but its clients do not enter through another site's home.
+        used = cluster.endpoints.networks_of(cluster.me) if servers_of(cluster) else cluster.networks_in_use()
+        for id_ in sorted(used):
             if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on(id_)):
                 yield alarm
 

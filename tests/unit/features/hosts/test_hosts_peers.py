@@ -7,6 +7,7 @@ import pytest
 import trio.testing
 
 from meshd.config import SOLITUDE_TOLD_S
+from meshd.core.plan.topology import Topology
 from meshd.core.swim.members import hosts_by_name
 from meshd.core.swim.suspicion import Suspicion
 from meshd.features.hosts.peers import NO_TCP, TCP_FAILURES, NoPeersWatch, check_tcp, duplicate_names_alarm
@@ -119,7 +120,7 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
 
 @pytest.mark.parametrize(
     ("down", "lost"),
-    [([0], "no host that is not behind NAT is reachable: host1; "), ([0, 2], "reachable: host1, host3; "), ([2], "")],
+    [([0], "no host with a public address is reachable: host1; "), ([0, 2], "reachable: host1, host3; "), ([2], "")],
 )  # fmt: skip
 def test_a_host_behind_nat_that_has_lost_its_server_is_told_of_a_new_token(down, lost):
     world = World(3)
@@ -158,7 +159,7 @@ async def test_tcp_is_retried_only_after_a_failure_and_a_lasting_failure_is_repo
 
     async def rounds(count):
         for _ in range(count):
-            check_tcp(here)
+            check_tcp(here, set())
             await trio.testing.wait_all_tasks_blocked()
         return here.alarms.get(NO_TCP.code, "")
 
@@ -188,7 +189,16 @@ async def test_connections_that_fail_while_a_peers_daemon_is_down_raise_no_alarm
     for number in range(2 * TCP_FAILURES):
         if number == TCP_FAILURES + 1:
             member.restart_until, member.suspicion, here.peers.streams.silent = 0.0, None, set()
-        check_tcp(here)
+        check_tcp(here, set())
         await trio.testing.wait_all_tasks_blocked()
         assert not here.alarms.is_active(NO_TCP)
     assert not here.peers.streams.failures
+
+
+def test_tcp_across_nat_is_reported_only_if_it_still_fails_in_a_later_round():
+    here, there = World(2).hosts
+    here.node.routes.topology, retried = Topology(indirect=frozenset({there.me})), set()
+    for reported in (False, True):
+        here.peers.streams.failures[there.me] = TCP_FAILURES
+        check_tcp(here, retried)
+        assert here.alarms.is_active(NO_TCP) == reported

@@ -104,3 +104,16 @@ def test_each_change_of_path_is_one_event(home, monkeypatch):
 def test_a_forgotten_host_is_not_reported_as_one_without_a_path(home):
     home.host.forgotten[home.far.me] = None
     assert home.alarms(NO_PATH_S) == {}
+
+
+@pytest.mark.parametrize("calls_the_other", [True, False], ids=["home", "cloud"])
+async def test_a_service_published_from_another_sites_plain_overlay_alarms_only_a_server(
+    home, calls_the_other
+):
+    blue = await create_network(home.server, NetworkRequest("blue"))
+    await attach(home.server, AttachRequest("blue", Netns(1)))
+    home.host.hooks.networks_in_use.append(lambda: [blue.id])
+    for each in (home.host, home.server):
+        home.describe(each, hidden=True)
+    home.host.node.use_seeds([home.host.members[home.server.me].address] if calls_the_other else [])
+    assert bool(home.alarms()) != calls_the_other
