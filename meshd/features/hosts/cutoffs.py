@@ -38,9 +38,8 @@ def _relay(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[
     if wanted.wireguard.relay or not cluster.settings.wireguard.relay:
         return
     users = {peer.id for peer in peers if cluster.me in peer.facts.relays}
-    spare = [peer.facts for peer in peers if peer.id not in users and not peer.facts.no_relay]
-    if any(cluster.members[host].facts.hidden for host in users):
-        spare = [facts for facts in spare if is_public(facts.address) and not facts.hidden]
+    # A peer that does not use this relay reaches all hosts without it, so it can take over.
+    spare = any(peer.id not in users and not peer.facts.no_relay for peer in peers)
     names = sorted(
         network.name
         for id_, network in cluster.networks.items()

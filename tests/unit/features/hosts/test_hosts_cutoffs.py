@@ -72,12 +72,11 @@ async def test_removing_advertise_endangers_only_overlays_with_hosts_outside():
     assert not warnings(one, "")
 
 
-@pytest.mark.parametrize("unfit", [{"no_relay": True}, {"hidden": True}, {"address": PRIVATE}])
-async def test_only_the_last_relay_warns(unfit):
+async def test_only_the_last_relay_warns():
     relay, spare, *homes = World(4).hosts
     await share_blue(*homes, encrypted="yes")
     for home in homes:
         describe(relay, home, hidden=True, relays=(relay.me,))
     assert not warnings(relay, "wireguard.relay = false")
-    describe(relay, spare, **unfit)
+    describe(relay, spare, no_relay=True)
     assert "network blue between host3, host4" in warnings(relay, "wireguard.relay = false")
