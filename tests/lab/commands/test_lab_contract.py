@@ -89,7 +89,7 @@ COMMANDS: dict[str, Any] = {
     "drain": {"draining": {True}, "endpoints": int},
     "undrain": {"draining": {False}, "endpoints": int},
     "config": [SETTING],
-    "reload": {"changed": [], "restart": [], "notes": []},
+    "reload": {"changed": [], "restart": [], "notes": [], "warnings": []},
     "init --bind {address} --config-dir {new}": JOINING | {"config": str, "keyring": str, "started": {False}, "start": str},
     "join {token} --bind {address} --config-dir {new}": {"config": str, "keyring": str, "members": [str]},
 }  # fmt: skip

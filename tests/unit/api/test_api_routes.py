@@ -420,7 +420,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
     status, body = await site.ask("POST", "/v1/reload")
     assert status == 200
     assert body == {
-        "changed": [{"key": "log.level", "before": "info", "after": "debug"}], "restart": [], "notes": [],
+        "changed": [{"key": "log.level", "before": "info", "after": "debug"}], "restart": [], "notes": [], "warnings": [],
     }  # fmt: skip
 
     async def broken(*_):
