@@ -5,14 +5,17 @@ import json
 import os
 import select
 import struct
+import subprocess
 import threading
 import time
 from collections import deque
 from contextlib import suppress
+from pathlib import Path
 
 from meshctl.lab import homes, wires
 from tests.support.sockets import entered
 
+TUN = Path("/dev/net/tun")
 TUNSETIFF, TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
 PPPOE_MTU = 1492
 NAME = "home.example"
@@ -25,8 +28,10 @@ def _port(host):
 
 def _taps(namespace, names):
     """Create TAP devices in a namespace, and return their file descriptors."""
+    if not TUN.exists():
+        subprocess.run(["modprobe", "tun"], check=True)
     with entered(namespace):
-        opened = [os.open("/dev/net/tun", os.O_RDWR) for _ in names]
+        opened = [os.open(TUN, os.O_RDWR) for _ in names]
     for tap, name in zip(opened, names, strict=True):
         fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP_WITHOUT_HEADER))
     return opened

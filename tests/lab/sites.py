@@ -73,7 +73,7 @@ class Sites:
         return host.home.namespace(self.lab.id) if host.home else self.lab.lan
 
     def redial(self, host: Host) -> None:
-        """Give a host's home a new public address. Its router forgets all translations."""
+        """Give a host's home a new public address. Its router forgets the flows that it has masqueraded."""
         assert host.home
         old, new = self.public(host), next(self._spare)
         wires.batch(self.switch(host), [
@@ -81,6 +81,9 @@ class Sites:
             f"addr add {new}/24 dev {homes.WAN}",
             f"route replace default via {wires.address(wires.GATEWAY_NUMBER)}",
         ])  # fmt: skip
+        drops = f"ip saddr {old} drop; ip daddr {old} drop;"  # forwarded flows would keep working otherwise
+        chain = f"chain gone {{ type filter hook forward priority 0; {drops} }};"
+        wires.nft(self.lab.lan, f"table bridge former {{ {chain} }}")
         self._public[host.home] = new
 
     @contextmanager
