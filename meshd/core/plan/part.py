@@ -24,7 +24,6 @@ WHY_FAMILY = (
     "its host's VXLAN address is in a different IP family from this host's, and one VXLAN device cannot "
     "serve both"
 )
-WHY_INDIRECT = "NAT or a relay is between its host and this one, and only encrypted networks can cross those"
 WHY_TAKEN = (
     "another endpoint of this network has the same address or MAC and keeps the FDB and neighbour entries: "
     "detach one of the two and attach it again"
@@ -161,7 +160,8 @@ def _add_rows(
 def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     """Return the FDB destination for a host's endpoints, or a string that explains why there is none.
 
-    Returns None if they need no entries, because the host is this machine or has been failed for a long time.
+    Returns None if they need no entries, because the host is this machine, has been failed for a long time,
+    or is out of a plain overlay's reach.
     """
     facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
     if facts is None:
@@ -173,9 +173,11 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
         return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
     if is_encrypted(view.networks[part.id]):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
+    if indirect:
+        return None  # no repair can add these entries; relays/reachability.py reports the network
     if len(facts.vtep) != len(own_vtep):
         return WHY_FAMILY
-    return WHY_INDIRECT if indirect else FdbTarget(dst=facts.vtep)
+    return FdbTarget(dst=facts.vtep)
 
 
 def add_service(part: Part, network: Network, id_: bytes, service: Service) -> Kernel:

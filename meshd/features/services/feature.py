@@ -83,7 +83,7 @@ class ServicesFeature(Feature):
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(required.checks_of, table))
-        self.monitor = Monitor(cluster, cluster.alarms, cluster.events, table)
+        self.monitor = Monitor(cluster, cluster.node, cluster.alarms, cluster.events, table)
         self.projects = Projects(cluster, cluster.alarms, table)
         self.volumes = Volumes(cluster, cluster.alarms)
         self.declarations = Declarations(table)

@@ -37,11 +37,13 @@ def test_a_home_and_a_later_cloud_machine_join_with_one_token(tmp_path, family):
         for other in (blue[0], blue[2]):
             assert carries(other, blue[1])
         assert server.meshctl("run", "plain", "--", "true").stderr == ""
-        for host in site.hosts:
-            ends(host)
 
         server.json("service", "create", "plain", "web", "--port", "8000", "--publish", "8080:8000")
         wait_for("the published port", RESUMES_S, lambda: ask(site.switch(home), public, 8080)[0] == "web")
+        wait_for("the service at home", RESUMES_S, lambda: home.status()["services"])
+        for host in site.hosts:
+            ends(host)
+        wait_for("all is well", RESUMES_S, lambda: home.meshctl("status").stdout.startswith("all is well"))
 
         server.configure(gossip={"advertise": public}, wireguard={"relay": False})
         advertise, relay = server.get("reload")["warnings"]

@@ -8,12 +8,14 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
+from meshd.core.node import Node
 from meshd.core.state import checkresults, readiness
 from meshd.core.state.checkresults import Result
+from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.services.health.trouble import FaultHistory
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
-from meshd.model import Endpoint, EndpointId, Service, text_first, text_id, text_ip
+from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
 from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.eventlog import endpoint_fields
 from meshd.system.agent.events import EventBus
@@ -71,8 +73,11 @@ class _Faults:
 class Monitor:
     """Counts each service's backends by state, and reports changes as events and alarms."""
 
-    def __init__(self, tables: Tables, alarms: Alarms, events: EventBus, table: ServiceTable) -> None:
+    def __init__(
+        self, tables: Tables, node: Node, alarms: Alarms, events: EventBus, table: ServiceTable
+    ) -> None:
         self._tables = tables
+        self._node = node
         self._alarms = alarms
         self._events = events
         self._table = table
@@ -109,12 +114,23 @@ class Monitor:
         service, backends, was_down = self._table[id_], self._table.backends(id_), faults.is_down
         counts = self._counts[id_] = Counter(ready=0)
         counts.update(backend.state for backend in backends)
+        if elsewhere := self._at_other_sites(service):
+            backends = [each for each in backends if each.endpoint.host not in elsewhere]
+            if counts.total() and not backends:
+                return
         faults.update(service, backends, trio.current_time())
         if not faults.is_over:
             self._faults[id_] = faults
         if is_known and was_down != faults.is_down:
             fields = self._fields(id_, service)
             self._events.publish("service-down" if faults.is_down else "service-up", **fields)
+
+    def _at_other_sites(self, service: Service) -> frozenset[HostId]:
+        """Return the hosts that a service's network cannot reach from here. Their own site reports faults."""
+        network = self._tables.networks.get(service.network)
+        return (
+            frozenset() if network is None or is_encrypted(network) else self._node.routes.topology.indirect
+        )
 
     def _update_alarms(self) -> None:
         down, flapping, partial = [], [], {}

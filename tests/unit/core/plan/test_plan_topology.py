@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import desired, firewall, lanroutes, tunnel
-from meshd.core.plan.part import WHY_INDIRECT
 from meshd.core.plan.topology import Topology
 from meshd.core.plan.tunnel import ROUTES, PeerState, Steps, TunnelState
 from meshd.model import HostFacts, text_ip
@@ -115,7 +114,7 @@ def test_a_host_beyond_nat_gets_no_clear_text_and_its_address_is_not_a_members()
     assert HOSTS[B].vtep in {target.dst for target in desired.desired(direct).fdb.values()}
     assert member not in desired.desired(hidden).elements
     assert {target.dst for target in desired.desired(hidden).fdb.values()} == {None}
-    assert [each.why for each in desired.desired_parts(hidden)[BLUE].omitted.values()] == [WHY_INDIRECT]
+    assert not desired.desired_parts(hidden)[BLUE].omitted, "status would promise to repair them"
 
 
 def test_a_host_at_another_site_with_this_hosts_address_is_reached_on_an_encrypted_network():
