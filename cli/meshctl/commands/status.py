@@ -77,7 +77,7 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
             lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
     if not kernel.get("in_sync"):
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
-        outlook = "meshd repairs this within a minute; if it persists: meshctl diff"
+        outlook = "meshd keeps trying, but may need your help; for the cause, run: meshctl diff"
         if kernel.get("repairable") is False:
             outlook = "meshd cannot repair this with this kernel or nft; for details: meshctl doctor"
         lines.append(f"kernel: {drift}: {outlook}")

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
+from meshd.core.state.internet import is_public
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
 from meshd.features.hosts.peers import accepting_tcp
@@ -216,9 +217,13 @@ class AddressChecks:
         me, now, gone = cluster.members[cluster.me], cluster.clock.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         routes = cluster.node.routes
-        # Hosts at other sites may have the same private addresses as those at this one.
+        # Hosts at other sites may have the same private addresses as those at this one. They are not marked
+        # as hidden if a neighbour relays all their traffic.
         at_this_site = [
-            each for each in others if each.id not in routes.topology.indirect or not each.facts.hidden
+            each
+            for each in others
+            if each.id not in routes.topology.indirect
+            or (is_public(each.facts.address) and not each.facts.hidden)
         ]
         need_advertise = [
             each for each in others if not routes.takes_part(each) or each.id in self._forwarded

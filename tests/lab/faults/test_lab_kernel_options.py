@@ -59,7 +59,7 @@ def says_once(host, option):
     said = host.meshctl("status").stdout
     print(said)
     assert said.count(option) == 1
-    assert "repairs this" not in said
+    assert "keeps trying" not in said
 
 
 def is_well(host):
@@ -92,7 +92,7 @@ def test_a_policy_that_the_kernel_cannot_load_cuts_its_endpoints_off(lab1, new_n
             assert reaches(client, other.v4)
         said = host.meshctl("status").stdout
         assert "this kernel lacks CONFIG_" in said
-        assert "repairs this" not in said
+        assert "keeps trying" not in said
 
 
 @pytest.fixture(scope="module")

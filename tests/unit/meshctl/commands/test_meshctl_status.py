@@ -35,7 +35,7 @@ def test_each_thing_that_is_wrong_is_named_with_its_remedy(daemon, meshctl):
             "starting: meshd is not ready; if this persists: systemctl status meshd",
             "failed: host2, host3, host4, host5, host6 and 2 more (meshctl members): " + REMEDY,
             "suspect: host9: not responding; check again in a few seconds",
-            "kernel: 2 missing, 1 stale: meshd repairs this within a minute; if it persists: meshctl diff",
+            "kernel: 2 missing, 1 stale: meshd keeps trying, but may need your help; for the cause, run: meshctl diff",
             "health: the disk is full\\x1b[2J: delete something",
         ],
     )
