@@ -178,9 +178,10 @@ def renamed(folder: Path, rounds: int) -> None:
     with sites(folder, 3, (Home(1, (1,)), Home(2, (2, 3), random_ports=True)), bare=True) as site:
         first, *others = site.hosts
         lines.forward_ports(site, first)
-        lines.publish(others, site.public(first))
-        for host in site.hosts:
-            site.join(host, token_flags=("--address", lines.NAME))
+        lines.publish(site.hosts, site.public(first))
+        site.join(first)
+        for host in others:
+            site.join(host, token=lines.named_token(first))
         containers, seconds = site.containers("blue"), []
         for _ in range(rounds):
             talk(*containers)

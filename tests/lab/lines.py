@@ -100,6 +100,11 @@ def publish(hosts, address):
         assert not host.run("sh", "-c", f"echo '{address} {NAME}' >/etc/hosts").returncode
 
 
+def named_token(host):
+    """Return a token that leads to a host by its dynamic DNS name."""
+    return host.json("token", "--address", NAME)["token"]
+
+
 def sent_bytes(host):
     """Return the bytes that a host has sent, with Ethernet headers and ARP."""
     (link,) = json.loads(wires.ip("-n", host.ns, "-s", "-j", "link", "show", "eth0"))

@@ -43,12 +43,12 @@ class Sites:
         host: Host,
         *flags: str,
         package: Path | None = None,
-        token_flags: Sequence[str] = (),
+        token: str = "",
         **settings: Any,
     ) -> None:
         """Run `meshctl init` on the first host or `join` on another, and start it with WireGuard."""
         first = self.hosts[0]
-        command = ("init",) if host is first else ("join", first.json("token", *token_flags)["token"])
+        command = ("init",) if host is first else ("join", token or first.json("token")["token"])
         written = host.json(*command, "--name", host.name, "--config-dir", str(host.dir / "etc"), *flags)
         if host is first:
             (self.lab.dir / OPERATOR_CODE).write_text(written["operator_code"])

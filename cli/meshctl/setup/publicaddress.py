@@ -15,7 +15,7 @@ from meshctl.setup.files import seed
 from meshctl.setup.token import DNS_NAME, SEEDS_MAX, Token, address_and_port, split_port
 
 FOR_OTHER_SITES = "meshctl token --address PUBLIC_ADDRESS"
-ADDRESSES_MAX = SEEDS_MAX - 4  # the daemon lists up to four seeds itself
+ADDRESSES_MAX = SEEDS_MAX - 6  # the daemon lists up to six seeds itself
 
 
 def _parse(text: str) -> tuple[str, int | None]:
@@ -51,7 +51,9 @@ def with_addresses(token: Token, addresses: Sequence[tuple[str, int | None]], ow
                 f"--address {host}: this host gossips only over IPv{min(versions)}; no token was created",
                 "give an address of that IP version, or set [gossip] second_bind and restart meshd",
             )
-    return token._replace(seeds=tuple(dict.fromkeys([*seeds, *token.seeds])), names=tuple(names))
+    return token._replace(
+        seeds=tuple(dict.fromkeys([*seeds, *token.seeds])), names=tuple(dict.fromkeys([*names, *token.names]))
+    )
 
 
 def resolved_seeds(token: Token) -> tuple[str, ...]:

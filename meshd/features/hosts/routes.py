@@ -132,9 +132,9 @@ async def _rotate_key(
     return await ringkeys.rotate(cluster, ring_file, body)
 
 
-async def _get_token(cluster: Cluster, call: Call) -> TokenShape:
+async def _get_token(cluster: Cluster, seeds: Seeds, call: Call) -> TokenShape:
     """Get the contents of the shared join token, which is a secret."""
-    return views.token(cluster)
+    return views.with_public_seeds(cluster, seeds, views.token(cluster))
 
 
 async def _create_token(

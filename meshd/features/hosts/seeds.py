@@ -6,7 +6,7 @@ change. A resolver that hangs blocks nothing else.
 
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -99,6 +99,11 @@ class Seeds:
         if len(cluster.members) == 1 and all(found == (own,) for found in self._found.values()):
             return []
         return [each for each in self.extra if each not in configured and self.family in (0, _family(each))]
+
+    def leading_to(self, addresses: Collection[Address]) -> list[Seed]:
+        """Return the seeds, including ``extra``, that have one of these addresses."""
+        known = self._found | {Seed(*each): (each,) for each in self.extra}
+        return [seed for seed, found in known.items() if any(each in addresses for each in found)]
 
     def other_than(self, own: Address) -> list[str]:
         """List the seeds that have an address other than ``own``, which is this host's address."""

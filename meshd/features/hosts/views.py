@@ -9,9 +9,11 @@ from meshd.core.swim.members import PARTICIPATES, Member
 from meshd.core.wire.keys import RingKey, cluster_secret, format_key
 from meshd.features.hosts.expel import Staying
 from meshd.features.hosts.leave import Handed
+from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostId, text_id, text_ip
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.servers import servers_of
 from meshd.system.agent.tables import Tables
 
 LEFT_SHOWN_S = 60.0  # how long a host that left stays listed, so that users can see it leave
@@ -66,6 +68,7 @@ class TokenShape(msgspec.Struct, frozen=True):
     operator: str = ""
     secret: str = ""
     former: list[str] = []
+    names: list[str] = []  # further seeds, as NAME:PORT
 
 
 class ForgottenShape(msgspec.Struct, frozen=True):
@@ -178,6 +181,15 @@ def token(cluster: Cluster) -> TokenShape:
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
     v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
     return TokenShape(addresses, format_key(key), v6, cluster.operator.hex(), secret, former)
+
+
+def with_public_seeds(cluster: Cluster, own: Seeds, shown: TokenShape) -> TokenShape:
+    """Add the seeds at which this host calls members behind NAT. No record tells a new host of them."""
+    called = [cluster.node.routes.address_of(each) for each in servers_of(cluster) if each.facts.hidden]
+    public = own.leading_to(called)[:2]
+    addresses = [str(Address(*each)) for each in public if each.family]
+    names = [f"{each.host}:{each.port}" for each in public if not each.family]
+    return msgspec.structs.replace(shown, seeds=[*addresses, *shown.seeds], names=names)
 
 
 def invitation(cluster: Cluster, key: RingKey) -> TokenShape:

@@ -9,7 +9,7 @@ from meshctl.lab.ping import Ping
 from meshd.core.plan import tunnel
 from meshd.model import text_ip
 from tests.lab import wireguard
-from tests.lab.lines import NAME, LongLine, forward_ports, publish
+from tests.lab.lines import LongLine, forward_ports, named_token, publish
 from tests.lab.sites import RESUMES_S, TWO_SERVERS, carries, member, reaches, relay_of, sites, talk
 from tests.support.advice import ends
 
@@ -54,12 +54,18 @@ def test_busy_homes_move_to_the_nearer_relay(tmp_path):
 )
 def test_two_homes_need_only_forwarded_ports_and_a_name(tmp_path, layout):
     with sites(tmp_path, sum(len(home.hosts) for home in layout), layout, bare=True) as site:
-        first, second, *_ = site.hosts
+        first, second, third, *beside_first = site.hosts
         forward_ports(site, first)
         publish(site.hosts, site.public(first))
         site.join(first)
-        for host in site.hosts[1:]:
-            site.join(host, token_flags=("--address", NAME) if host.home != first.home else ())
+        site.join(second, token=named_token(first))
+        site.all_alive()
+        reaches(first, second, "nat")
+        site.join(third, token=second.json("token")["token"])  # a neighbour's token passes the name on
+        site.all_alive()
+        reaches(first, third, "nat")
+        for host in beside_first:
+            site.join(host)
         containers = site.containers("blue")
         talk(*containers, seconds=300)
         for changed in ([first], [second], [first, second]):
@@ -76,10 +82,10 @@ def test_a_site_with_a_new_ipv6_address_is_found_by_its_name_through_a_firewall(
     with sites(tmp_path, 3, (), families=dict.fromkeys((1, 2, 3), 6), bare=True) as site:
         first, *others = site.hosts
         old, new = first.address, wires.address(99, 6)
-        publish(others, old)
+        publish(site.hosts, old)
         site.join(first)
         for host in others:
-            site.join(host, token_flags=("--address", NAME))
+            site.join(host, token=named_token(first))
             unasked = f"ip6 saddr {new} meta l4proto {{ tcp, udp }} ct state new drop"
             wires.nft(
                 host.ns,
