@@ -22,7 +22,8 @@ log = structlog.get_logger("meshd.mtu")
 
 MISMATCH = AlarmKind("mtu-mismatch")
 NARROWEST = Query("narrowest", HostId, int)  # the request is the id of the host that asks
-ASK_EVERY_S = 60.0  # while a path is too narrow, how often its other end is asked for its measurements
+# While a path stays too narrow, its other end is asked to measure it again after a minute, and then seldom.
+ASK_AGAIN_S, ASK_EVERY_S = 60.0, 600.0
 MEASURED_TRIES = 140
 # How often to check whether the path MTU test is done. It takes one round trip, or seconds on a low-MTU path.
 MEASURED_EVERY_S = 0.05
@@ -90,8 +91,11 @@ class MtuWatch:
         needed = max((each.needed for each in wrong if each.kind == "narrow"), default=0)
         if not needed:
             self._elsewhere, self._ask_at = 0, 0.0
-        elif cluster.clock.now() >= self._ask_at:
-            self._ask_at = cluster.clock.now() + ASK_EVERY_S
+        elif (now := cluster.clock.now()) < self._ask_at:
+            if found.keys() != before.keys():
+                self._ask_at = min(self._ask_at, now + ASK_AGAIN_S)
+        else:
+            self._ask_at = now + (ASK_EVERY_S if self._ask_at else ASK_AGAIN_S)
             narrow = sorted((host for host in paths if paths[host] < needed), key=paths.__getitem__)
             cluster.tasks.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
 
