@@ -78,8 +78,10 @@ class Ruleset:
         self.chains = chains
         # Returns an nft script that adds rules to the tables of the given name. Setting it does not recreate
         # the tables, and neither does a release that lacks it. So the rules must be harmless to that release.
-        # It is called at every write, and a changed script is loaded in place.
         self.extension: Callable[[str], str] | None = None
+        # Returns more such rules, but no sets. A release with the same extension keeps the tables that have
+        # them. Set it together with the first elements that need the rules.
+        self.addition: Callable[[str], str] | None = None
         self.reduced: Sequence[Reduced] = ()  # smallest first; they get no extension
         self.on_attach = on_attach
         self.from_records = from_records

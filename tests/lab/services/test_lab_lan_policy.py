@@ -258,7 +258,7 @@ def test_the_call_is_encrypted_and_another_home_keeps_its_own_machine_at_the_add
 def test_containers_on_the_hosts_own_bridges_reach_the_address(lab3, site, attach, overlay):
     site.backend(lab3.hosts[2], overlay)
     site.create(overlay, published=PUBLISHED, lan_addresses=ADDRESSES)
-    wait_for_holder(lab3.hosts)
+    wait_until_served(lab3.lan)
     local = [attach(host, "bridge") for host in lab3.hosts]  # their subnets are the same
     for _ in br_netfilter_modes(lab3):
         assert [ask(each.ns, V4, PORT)[1] for each in local] == [each.v4 for each in local]

@@ -10,8 +10,6 @@ if their text differed, and lose the connections that open meanwhile. They apply
 have an ``element``, which that release deletes.
 """
 
-import functools
-
 from meshd.core.plan.claims import MASQUERADED_TTL
 from meshd.core.plan.elements import Element
 from meshd.core.plan.rulesets import Ruleset
@@ -63,7 +61,6 @@ def element(ruleset: Ruleset, port: str) -> Element:
     return ruleset.key("all_in", port, EXACT_REPLIES)
 
 
-@functools.cache
 def extension(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     chains = entries = ""

@@ -3,11 +3,10 @@
 The other rules know a peer by its address alone, but services can share a LAN address with each other and
 with its holder. So each isolated endpoint gets a ready verdict for each such port.
 
-The rules are an extension (plan/rulesets.py), which cannot add sets for the daemon to fill. They use two sets
+The rules are an addition (plan/rulesets.py), which cannot add sets for the daemon to fill. They use two sets
 of groups.py, under a MAC that no sender can have.
 """
 
-import functools
 from collections.abc import Collection, Iterator
 
 from meshd.core.plan.elements import Element
@@ -29,8 +28,7 @@ $insert m_ask_$role meta l4proto tcp $server_port 53 $server @m_resolvers$v $cls
 """
 
 
-@functools.cache
-def extension(table: str) -> str:
+def addition(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     roles = (words(way, version, OUT) for way in BACK for version in VERSIONS)
     return "".join(render(_RULES, each, insert=f"insert rule {FAMILY} {table}") for each in roles)

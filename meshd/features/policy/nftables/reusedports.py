@@ -16,7 +16,6 @@ other end sends more data before its own FIN, the entry expires like that of a h
 The rules are an extension (plan/rulesets.py), for the same reason as those of hostreplies.py.
 """
 
-import functools
 from collections.abc import Iterable
 
 from meshd.core.plan.claims import HEALTH_CHECK
@@ -96,7 +95,6 @@ def sets(versions: Iterable[int]) -> str:
     return "".join(learned_set(name, key, BRIEF_S, BRIEF_MAX) for name, key in keys.items())
 
 
-@functools.cache
 def extension(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     chains = entries = ""

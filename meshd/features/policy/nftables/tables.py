@@ -52,7 +52,7 @@ class PolicyTables(Ruleset):
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
-        self.extension = self._extension
+        self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
         self.reduced = reduced_forms(self)
         self.ports: dict[EndpointId, Port] = {}
         self.leaving: set[str] = set()
@@ -70,7 +70,6 @@ class PolicyTables(Ruleset):
         self.host_addresses: Callable[[], Set[bytes]] = frozenset
         """Returns the hosts' own public addresses."""
         self.lan_ports: Callable[[NetworkId], Sequence[LanPorts]] = lambda _: ()
-        self._judges_lan_ports = False  # whether an endpoint has needed the rules of lanports.py
         self._me = me
         self._policies = policies
         self._networks = networks
@@ -231,7 +230,7 @@ class PolicyTables(Ruleset):
             if update.service:
                 self._put_service(update.network, update.service)
             self._flush_soon(update.network)
-            if self._judges_lan_ports:
+            if self.addition:
                 self.lan_ports_changed()
 
     @contextlib.contextmanager
@@ -291,10 +290,6 @@ class PolicyTables(Ruleset):
         for ip in ips if restricted else ():
             self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
 
-    def _extension(self, table: str) -> str:
-        script = hostreplies.extension(table) + reusedports.extension(table)
-        return script + lanports.extension(table) if self._judges_lan_ports else script
-
     def _put_all_lan_ports(self) -> None:
         for port in self.ports.values():
             self._put_lan_ports(port)
@@ -303,7 +298,8 @@ class PolicyTables(Ruleset):
         policy, wanted = self._policies.of(port.network), list[Element]()
         for side in (each for each in port.sides if each.way == OUT):
             wanted += lanports.elements(self, policy, side, self.lan_ports(port.network))
-        self._judges_lan_ports |= bool(wanted)
+        if wanted:
+            self.addition = lanports.addition
         self.put(("lan", port.name), dict.fromkeys(wanted, b""))
 
     def _put_groups(self, id_: NetworkId) -> None:

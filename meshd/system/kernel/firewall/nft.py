@@ -60,6 +60,7 @@ while tables from this cluster's former VXLAN port exist, so that the reconciler
 UNUSED_S = 10.0  # how long an empty set keeps its rules, at least
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
+_ADDED = f"{PREFIX}added_"
 _EXTENDED = PREFIX + "extended_"
 # The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
 _VARYING = ("handle", "elem", "count")
@@ -112,6 +113,7 @@ class Firewall:
         self._tables: list[str] | None = None  # the existing tables, as conditions; None until they are read
         self._siblings: dict[str, Firewall] = {}
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
+        self.addition = ""  # more rules for ``extension``, which do not change its hash
         self.forms: Sequence[str] = ()  # the texts between which the tables can change in place (nftforms.py)
         self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
         self._extended = ""  # the chain that names the tables' extension, as last listed
@@ -240,11 +242,15 @@ class Firewall:
         return True
 
     def extend(self) -> None:
-        """Add ``extension`` to tables that lack it. Call ``current`` first. Raises KernelError."""
-        if not (self.extension and self._text) or self._extended == _EXTENDED + _hash(self.extension):
+        """Add a missing ``extension`` or ``addition``. Call ``current`` first. Raises KernelError."""
+        if not (self.extension and self._text):
             return
-        if self._extended:  # another one, whose sets must be declared alike if they have the same name
-            self._change_form(self._text, self.elements)
+        if self._extended == _EXTENDED + _hash(self.extension):
+            if self.addition and _ADDED + _hash(self.addition) not in {each.name for each in self._objects}:
+                self._change_form(self._text, self.elements)
+            return
+        if self._extended:  # another version's
+            self._replace(self._text, self.elements)
             return
         epoch, self._epoch = self._epoch, None
         seals = (each for each in self._objects if _SEAL.match(each.name))
@@ -440,7 +446,11 @@ class Firewall:
 
     def _extension_script(self) -> str:
         family = self._declared.findall(self.extension)[0]
-        return f"{self.extension}add chain {family} {self.table} {_EXTENDED}{_hash(self.extension)}\n"
+        return "".join(
+            f"{script}add chain {family} {self.table} {mark}{_hash(script)}\n"
+            for mark, script in ((_EXTENDED, self.extension), (_ADDED, self.addition))
+            if script
+        )
 
     def _adapted(self, text: str) -> str:
         """Return a ruleset text without the dispensable statements that this kernel is known to lack."""

@@ -151,9 +151,12 @@ class RulesetTables:
             self._reduced, self._chains = reduced, chains
             self._text, firewall.extension = (reduced or ruleset).text(firewall.table), ""
             self._must_compare = True
-        if ruleset.extension and not reduced:
-            before, firewall.extension = firewall.extension, ruleset.extension(firewall.table)
-            self._must_compare |= firewall.extension != before
+        if ruleset.extension and not (reduced or firewall.extension):
+            firewall.extension = ruleset.extension(firewall.table)
+            self._must_compare = True
+        if ruleset.addition and not firewall.addition:
+            firewall.addition = ruleset.addition(firewall.table)
+            self._must_compare = True
 
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)
