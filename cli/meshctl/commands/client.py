@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any
 
 import click
@@ -14,6 +15,7 @@ from meshctl.output import Invocation, write
 from meshctl.params import NETWORK, PORT, WORD, Name, Value
 from meshctl.report import created, note, warn
 from meshctl.setup import systemd
+from meshctl.setup.ownaddress import is_private
 from meshctl.table import first_few, moment
 from meshctl.wgclients import launch, wgquick
 
@@ -29,6 +31,7 @@ CLIENTS = Listing(
     LABELS,
 )
 SYSTEMD_FOLDER = "/run/meshd"  # where meshd-clients.socket listens
+LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
 BLACK_ON_WHITE, PLAIN = "\x1b[30;107m", "\x1b[0m"
 
 
@@ -103,20 +106,36 @@ def add(
 def _advise(settings: Record, server: wgquick.Server | None) -> None:
     """Say what else a new client needs in order to connect."""
     name, port = settings["client"]["name"], settings["client"]["port"]
-    note(f"{name} connects to {wgquick.endpoint(settings, server)} over UDP; firewalls must let that through")
-    if server and server.port not in (None, port):
-        note(f"this host listens on UDP port {port}, so a router must forward port {server.port} to it")
-    warn(*settings.get("warnings", ()))
-    if settings["behind_nat"] and server is None:
+    endpoint = wgquick.endpoint(settings, server)
+    note(f"{name} connects to {endpoint} over UDP; firewalls must let that through")
+    behind_nat = settings["behind_nat"] or _is_local(wgquick.endpoint(settings, None))
+    if _is_local(endpoint) or (behind_nat and server is None):
         warn(
-            "this host is behind NAT, so the file works only on its LAN; from elsewhere, forward the port on "
-            "the router and put its public address into the file's Endpoint line (as --server does)"
+            f"{endpoint} is not reachable from the internet, so the file works only on its LAN. To connect "
+            "from elsewhere, put the public address into the file's Endpoint line (as --server does), and "
+            f"forward UDP port {port} on the router or open it in the cloud's firewall. Behind carrier-grade "
+            "NAT, add the client on a host with a public address instead"
         )
+    elif server and server.port not in (None, port):
+        note(f"this host listens on UDP port {port}, so a router must forward port {server.port} to it")
+    elif behind_nat:
+        note(f"if {endpoint} is on a router, that router must forward the port to this host")
+    warn(*settings.get("warnings", ()))
     if settings["internal"]:
         warn(
             "the network is internal, so its name server resolves only the cluster's names; to keep "
             "resolving other names while connected, delete the file's DNS line"
         )
+
+
+def _is_local(endpoint: str) -> bool:
+    """Return whether HOST:PORT has a meaning only within one site. Names are not resolved."""
+    host = endpoint.rpartition(":")[0].strip("[].").lower()
+    try:
+        ip = ip_address(host)
+    except ValueError:
+        return "." not in host or host.endswith(LOCAL_DOMAINS)
+    return is_private(endpoint) or ip.is_loopback or ip.is_link_local or ip.is_unspecified
 
 
 def _start_helper(invocation: Invocation) -> None:

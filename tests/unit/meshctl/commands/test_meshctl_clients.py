@@ -120,6 +120,21 @@ def test_a_host_behind_nat_warns_unless_a_server_is_given(daemon, meshctl):
     assert "warning" not in meshctl("client", "add", "blue", "laptop", "--server", "home.example.org").stderr
 
 
+@pytest.mark.parametrize(
+    ("own", "server", "warns"),
+    [
+        *((own, "", True) for own in ("172.31.0.5", "100.64.0.9", "fd00::1", "127.0.0.1")),
+        *(("192.0.2.1", server, True) for server in ("192.168.1.2:51820", "nas", "NAS.local.")),
+        *((own, "", False) for own in ("192.0.2.1", "2001:db8::1")),
+        ("172.31.0.5", "192.0.2.1", False),
+    ],
+)
+def test_an_address_that_works_only_at_one_site_gets_a_warning(daemon, meshctl, own, server, warns):
+    daemon.answers["POST /v1/clients"] = answer(server_address=own)
+    result = meshctl("client", "add", "blue", "laptop", *(["--server", server] if server else []))
+    assert (result.exit_code, "works only on its LAN" in result.stderr) == (0, warns)
+
+
 def test_the_notes_name_the_steps_that_remain(meshctl):
     flags = "--server", "home.example.org:51820", "--public-key", SERVER_KEY
     notes = meshctl("client", "add", "blue", "laptop", *flags).stderr
