@@ -35,7 +35,8 @@ class Tracer:
         extra: list[Json] = []
         called: Sequence[str] = ()
         if found["ok"] and reply:
-            if ends.get("ipv6") and reply.get("sent"):  # "sent" is set only if IPv4 pings were answered
+            # "sent" is set only if IPv4 pings were answered. Packet loss would be taken for a fault of IPv6.
+            if ends.get("ipv6") and reply.get("sent") and not reply.get("lost"):
                 over_ipv6 = _trace(self._client, ends["source"]["id"], ends["ipv6"], 0)[2]
                 extra += _warning("IPv6", over_ipv6, "over IPv6, ")
             if ends.get("dns_name"):
@@ -146,6 +147,8 @@ class Tracer:
         except NotFound:
             return _step("replica", end, f"{name} has just been removed", "unknown")
         if found["ok"]:
+            if loss := next((step for step in found["steps"] if step["step"] == "loss"), None):
+                return _step("loss", end, f"replica {name}: {loss['detail']}", "warn", loss["remedy"])
             return _step(
                 "replica", end, f"{name} answers" if reply else f"nothing wrong was found up to {name}"
             )

@@ -27,7 +27,7 @@ class Site:
         answer = self.answers.get(self.asked[-1], query.answer())
         if isinstance(answer, Exception):
             raise answer
-        return answer
+        return answer() if callable(answer) else answer
 
     def put(self, name, byte, host, *ips, network=None, **more):
         packed = tuple(ip_address(ip).packed for ip in ips)

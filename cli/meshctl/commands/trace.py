@@ -28,7 +28,11 @@ LIMITS = {
     "application": "the application may be frozen",
     "untested": "the UDP ports were not tested",
     "monitor": "the path monitor reports an outage",
+    "client": "the client may not be connected",
+    "mtu": "large packets other than TCP may be lost",
+    "loss": "the path loses some packets",
 }
+ANSWER_S = 90.0  # a diagnosis takes several queries, each of which is slow on a long path with packet loss
 
 
 @click.command()
@@ -61,7 +65,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
     To test a published TCP port from outside the cluster, give the client's address as FROM, the host's
     address as TO, and --port. Then connect from the client while the host watches its packets.
     """
-    client = Client(ctx.obj.socket)
+    client = Client(ctx.obj.socket, ANSWER_S)
     if udp and not port:
         raise WrongUsage("--udp needs --port")
     with evidence.devices_checked_if_unreachable():
@@ -78,7 +82,7 @@ def ping(ctx: click.Context, to: str) -> None:
     This checks the round-trip time, the MTU, and UDP in both directions. If you name an endpoint, its host is
     tested. The exit status is 0 if all checks pass, and 1 if there is a problem.
     """
-    _show(ctx, Client(ctx.obj.socket).post("ping", body={"to": to})[1])
+    _show(ctx, Client(ctx.obj.socket, ANSWER_S).post("ping", body={"to": to})[1])
 
 
 def _show(ctx: click.Context, found: dict[str, Any]) -> None:
@@ -106,6 +110,8 @@ def _lines(found: dict[str, Any]) -> Iterator[str]:
     limits = [
         LIMITS[step["step"]] for step in found["steps"] if step["state"] == "warn" and step["step"] in LIMITS
     ]
+    if any(step["step"] == "reply" and step["state"] != "ok" for step in found["steps"]):
+        limits.append("no reply has confirmed that the path works")
     if found["ok"] and limits:
         yield f"partly: {found['verdict']}, but {' and '.join(dict.fromkeys(limits))}"
     else:

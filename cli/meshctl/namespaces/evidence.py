@@ -69,7 +69,13 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
                 reply = within(lambda: probe.try_path(*at, mtu, udp=udp))
                 if ends.get("port") and not udp and reply["answer"] == "answered":  # the target is a service
                     reply |= within(lambda: probe.try_backends(*at))
-                elif target["id"] and port and not udp and reply["answer"] == "answered":
+                elif (
+                    target["id"]
+                    and port
+                    and not udp
+                    and reply["answer"] == "answered"
+                    and not reply.get("lost")
+                ):
                     reply |= {"ignored": True} if within(lambda: probe.is_ignored(*at)) else {}
             fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
             works = reply["answer"] == "answered" and reply["full"] is not False

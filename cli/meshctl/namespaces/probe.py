@@ -26,10 +26,12 @@ from meshctl.namespaces.resolver import DOMAIN
 
 T = TypeVar("T")
 
-ANSWER_S = 0.4
-TRIES = 3
-SERIES, SERIES_FULL = 40, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
-SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
+ANSWER_S = 1.5  # a round trip through a distant relay can take more than a second
+TRIES_S = (0.4, ANSWER_S, ANSWER_S)  # the timeout of each attempt
+RETRANSMITTED_S = 0.9  # a connection that is this much slower than others has lost a packet
+SERIES, SERIES_FULL = 250, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
+SERIES_EVERY_S = 0.002
+SERIES_LOST_MAX = 12  # with more loss than this, the silence of large pings says nothing about the MTU
 CONNECTIONS = 12  # how often to connect to a service; enough to reach several of its backends
 CLOSED_S = 1.0  # how long an application may take to close a connection that its client has ended
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
@@ -125,8 +127,10 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
         return {"answer": "unreachable", "full": None}
 
     def attempt(address: str) -> str:
-        for _ in range(TRIES):
-            answer = _connect(address, target, port, udp=udp) if port else _ping(address, target)
+        for wait_s in TRIES_S:
+            answer = (
+                _connect(address, target, port, wait_s, udp=udp) if port else _ping(address, target, wait_s)
+            )
             if answer != "silent":
                 break
         return answer
@@ -142,7 +146,8 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
     if answered:
         full = _pings(source, target, full_size(target, mtu), SERIES_FULL, enough=1)
         lost = SERIES - answered
-        found |= {"full": None if lost > 1 and not full else bool(full), "sent": SERIES, "lost": lost}
+        inconclusive = lost > SERIES_LOST_MAX and not full
+        found |= {"full": None if inconclusive else bool(full), "sent": SERIES, "lost": lost}
     if answer == "silent" and answered:
         found |= {"other": True} if port else {"answer": "answered"}
     elif answer == "silent" and not port:
@@ -152,8 +157,13 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
 
 def try_backends(source: str, target: str, port: int) -> dict[str, int]:
     """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``)."""
-    lost = sum(_connect(source, target, port) != "answered" for _ in range(CONNECTIONS))
-    return {"sent": CONNECTIONS, "lost": lost}
+    durations = []
+    for _ in range(CONNECTIONS):
+        began = time.monotonic()
+        if _connect(source, target, port) == "answered":
+            durations.append(time.monotonic() - began)
+    prompt = sum(each < min(durations) + RETRANSMITTED_S for each in durations)
+    return {"sent": CONNECTIONS, "lost": CONNECTIONS - prompt}
 
 
 def is_ignored(source: str, target: str, port: int) -> bool:
@@ -268,10 +278,10 @@ def _connect(
         return "answered"
 
 
-def _ping(source: str, target: str) -> str:
+def _ping(source: str, target: str, wait_s: float) -> str:
     """Send one small ping, and return "answered", "silent" or "unreachable"."""
     try:
-        return "answered" if _exchange(source, target, 0, 1, 1, ANSWER_S) else "silent"
+        return "answered" if _exchange(source, target, 0, 1, 1, wait_s) else "silent"
     except OSError as error:
         return "unreachable" if error.errno in NO_WAY else "silent"
 
@@ -279,7 +289,7 @@ def _ping(source: str, target: str) -> str:
 def _pings(source: str, target: str, size: int, count: int, enough: int = 0) -> int:
     """Send a series of pings, and return how many were answered. Stop waiting after ``enough`` answers."""
     try:
-        return _exchange(source, target, size, count, enough or count, SERIES_ANSWER_S)
+        return _exchange(source, target, size, count, enough or count, ANSWER_S)
     except OSError:
         return 0
 

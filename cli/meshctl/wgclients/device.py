@@ -79,15 +79,14 @@ class Device:
         # wireguard-go takes up to a second to notice that a device in another namespace is up.
         self._wait(f"listen on UDP port {port}", lambda: self._process is None or _is_bound(port))
 
-    def handshake(self) -> int:
-        """Return the Unix time of the peer's latest handshake, or 0."""
+    def activity(self) -> tuple[int, int]:
+        """Return the Unix time of the peer's latest handshake (or 0), and the bytes received from it."""
         if self._process is not None:
-            return int(self._ask("get=1").get("last_handshake_time_sec", 0))
+            values = self._ask("get=1")
+            return int(values["last_handshake_time_sec"]), int(values["rx_bytes"])
         (answer,) = self._in_kernel(lambda wg: [*wg.info(self.name)])
-        peers = answer.get_attr("WGDEVICE_A_PEERS") or ()
-        return max(
-            (int(each.get_attr("WGPEER_A_LAST_HANDSHAKE_TIME")["tv_sec"]) for each in peers), default=0
-        )
+        (peer,) = answer.get_attr("WGDEVICE_A_PEERS")
+        return peer.get_attr("WGPEER_A_LAST_HANDSHAKE_TIME")["tv_sec"], peer.get_attr("WGPEER_A_RX_BYTES")
 
     def close(self) -> None:
         """Delete the device. That frees its UDP port at once, whereas a namespace ends in the background."""

@@ -53,8 +53,8 @@ class Helper:
         reports = self.serve(wanted)
         if request.get("handshakes"):
             for id_, router in self.routers.items():
-                with suppress(Exception):  # the time is only for display
-                    reports[id_]["handshake"] = router.device.handshake()
+                with suppress(Exception):  # these values are only for diagnosis
+                    reports[id_]["handshake"], reports[id_]["received_bytes"] = router.device.activity()
         with suppress(OSError):  # the daemon has stopped waiting
             connection.sendall(json.dumps(reports).encode())
 

@@ -64,7 +64,8 @@ def rules(settings: Settings, device: str) -> str:
     """Return the nft script that confines a client to its network's subnets.
 
     A gateway address belongs to the host, and leads to the host's own services and published ports. So the
-    client may only send DNS queries to it, which go to meshd's name server instead.
+    client may only send DNS queries to it, which go to meshd's name server instead. The probes of
+    `meshctl trace` start in the namespace itself, and meet the same rules.
     """
     queries, allowed = [], []
     for gateway in settings.gateways:
@@ -89,13 +90,21 @@ def rules(settings: Settings, device: str) -> str:
                 iifname != "{device}" accept
                 {"; ".join(queries)}
             }}
+            chain own_queries {{
+                type nat hook output priority -100;
+                {"; ".join(queries)}
+            }}
+            chain confined {{
+                ct status dnat accept
+                ct direction reply accept
+                {"; ".join(allowed)}
+                drop
+            }}
             chain forwarded {{
                 type filter hook forward priority filter; policy drop;
                 meta mark {TO_CLIENT} accept
                 iifname != "{device}" drop
-                ct status dnat accept
-                ct direction reply accept
-                {"; ".join(allowed)}
+                goto confined
             }}
             chain received {{
                 type filter hook input priority filter;
@@ -104,6 +113,9 @@ def rules(settings: Settings, device: str) -> str:
             chain sent {{
                 type filter hook output priority filter;
                 ct state new ct mark set {OWN}
+                ip daddr {NAME_SERVERS["ip"]} udp dport 53 accept
+                ip6 daddr {NAME_SERVERS["ip6"]} udp dport 53 accept
+                ct state new goto confined
             }}
         }}
     """

@@ -37,6 +37,7 @@ class Served(msgspec.Struct, frozen=True):
     problem: str = ""  # why the client cannot connect, or ""
     hint: str = ""
     handshake: int = 0  # the Unix time of the latest handshake, or 0 if there was none
+    received_bytes: int | None = None  # from the client, with keepalives; an earlier helper omits it
 
 
 class NoHelper(Unavailable):
@@ -53,7 +54,7 @@ class NoHelper(Unavailable):
 async def ask(run_dir: str, clients: dict[str, Wanted], *, handshakes: bool) -> dict[str, Served]:
     """Have the helper serve exactly these clients, and return its reports by client id. Raises NoHelper.
 
-    The reports have the time of the latest handshake only if ``handshakes`` is set.
+    The reports have ``handshake`` and ``received_bytes`` only if ``handshakes`` is set.
     """
     request, answer = msgspec.json.encode({"clients": clients, "handshakes": handshakes}), b""
     try:

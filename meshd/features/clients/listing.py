@@ -26,7 +26,8 @@ class ClientShape(msgspec.Struct, frozen=True):
 
     ``state`` is "ready" if the client can connect, "down" if it cannot, and "unknown" if its host does not
     answer; ``problem`` then says why. ``port`` is the UDP port on its host. ``handshake`` is the Unix time of
-    its latest WireGuard handshake. Values that are not known are null.
+    its latest WireGuard handshake, and ``received_bytes`` counts its traffic to the host, with keepalives.
+    Values that are not known are null.
     """
 
     name: str
@@ -39,6 +40,7 @@ class ClientShape(msgspec.Struct, frozen=True):
     port: int | None = None
     public_key: str | None = None
     handshake: int | None = None
+    received_bytes: int | None = None
 
 
 LIST = Query("clients", EmptyShape, list[ClientShape])
@@ -59,6 +61,7 @@ def describe(ctx: ClientContext, id_: ClientId) -> ClientShape:
         port=client.port,
         public_key=base64.b64encode(client.public_key).decode(),
         handshake=served.handshake or None,
+        received_bytes=served.received_bytes,
     )
 
 

@@ -121,7 +121,7 @@ def _nat_between_hosts(leg: Leg) -> Found:
             f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
             f"so {leg.place} drops it: NAT between the hosts changes the source address"
         )
-        yield Fault(Cause.NAT, detail, "", f"exempt {port} between the hosts from NAT")
+        yield Fault(Cause.NAT, detail, "", ownrules.NAT_REMEDY)
 
 
 @check(Part.HOST_OUT, Part.HOST_IN, Part.CONTROL)
@@ -520,6 +520,8 @@ def _lost_between_hosts(leg: Leg) -> Found:
         "a firewall is probably the cause, but NAT or a router's wrong route looks the same"
     )
     if 0 < (sent := leg.remote.counts.get("leaves", 0)) < CLOSED_MIN:
+        if path.connections_lost:
+            return
         detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
     if suspects := _nic_suspects(leg):
         detail += f", or dropped or diverted by {' or '.join(suspects)}"

@@ -95,7 +95,11 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
         for host, seen in (await hosts.ask(evidence.END, asked)).items():
             found[host] = replace(found[host], seen=seen)
     questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
-    for host, survey in (await hosts.ask(evidence.EXAMINE, questions)).items():
+    measure_loss = cluster.me.hex() in found and (path.reply is None or path.reply.lossy)
+    for host, survey in (await hosts.ask(evidence.EXAMINE, questions, measure_loss=measure_loss)).items():
         found[host] = replace(found[host], survey=survey)
     facts, relayed = {**found, **hosts.silent}, frozenset(hosts.through)
-    return replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
+    path = replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
+    if path.reply and path.narrow_ends():  # full-size probes cannot pass, which path.py reports as a warning
+        return replace(path, reply=replace(path.reply, full=None))
+    return path

@@ -47,7 +47,7 @@ from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.trace")
 
-WATCHED_S = 20.0  # packet tracing stops after this long, even if the requesting host never ends it
+WATCHED_S = 30.0  # packet tracing stops after this long, even if the requesting host never ends it
 # The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
 # they span more than 1 s, so that the kernel retries ARP meanwhile.
 PROBES, PROBE_EVERY_S = 32, 0.033

@@ -11,6 +11,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from meshd.config import VXLAN_OVERHEAD_V6
+
 # The outcome of a diagnosis step. "out" marks a service backend that gets no new connections, and "warn" a
 # problem that does not stop the traced packets.
 State = Literal["ok", "wrong", "unknown", "out", "warn"]
@@ -24,12 +26,18 @@ the sender has no route. "" means that there is no result.
 """
 
 LOSS_MIN = 2  # a single lost probe may be chance
+LOSS_PERCENT = 5  # packet loss from this share is a fault; less is a warning
 
 # Earlier versions send these facts only as text, whose form is therefore part of the wire format.
 _OLD_RULE = re.compile(
     r"(?P<policy>policy )?.* in chain (?P<chain>\S+) of table (?P<family>\S+) (?P<table>\S+)"
 )
 _OLD_CLOSED_CHAIN = re.compile(r"nft accepts .*? chain (?P<family>\S+) .*")
+
+
+def is_heavy_loss(lost: int, sent: int) -> bool:
+    """Return whether so many probes of a series were lost that the path counts as broken."""
+    return lost >= LOSS_MIN and 100 * lost >= LOSS_PERCENT * sent
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -281,8 +289,8 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def lossy(self) -> bool:
-        """Whether some probes were answered and several were not. A single loss may be chance."""
-        return self.lost > 1 and (self.lost < self.sent or self.answer == "answered")
+        """Whether some probes were answered and many were not."""
+        return is_heavy_loss(self.lost, self.sent) and (self.lost < self.sent or self.answer == "answered")
 
     @property
     def well(self) -> bool:
@@ -318,7 +326,7 @@ class Path(msgspec.Struct, frozen=True):
     routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
     underlays: Mapping[str, Underlay] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
-    # (lost, sent) TCP connection attempts between the hosts, if a query failed because of partial loss.
+    # (lost, sent) TCP connection attempts between the hosts, if some were lost and others were not.
     connections_lost: tuple[int, int] | None = None
     inside: Mapping[str, Survey] = {}  # surveys of the containers that meshctl could enter, by endpoint id
     udp: bool = False
@@ -389,7 +397,7 @@ class Path(msgspec.Struct, frozen=True):
     def lossy(self) -> bool:
         """Whether any series of small probes showed partial loss. Silence then proves no other fault."""
         pings = self.reply is not None and self.reply.lossy
-        return pings or self.connections_lost is not None or any(self.tunnel_losses())
+        return pings or is_heavy_loss(*self.connections_lost or (0, 0)) or any(self.tunnel_losses())
 
     @property
     def service(self) -> str:
@@ -422,6 +430,18 @@ class Path(msgspec.Struct, frozen=True):
     def direct(self) -> bool:
         """Whether the hosts need no relay. Only then can their packets be traced outside the tunnel."""
         return self.of(self.source).direct and self.of(self.target).direct
+
+    @property
+    def between_sites(self) -> bool:
+        """Whether an encrypted network crosses NAT or a relay, where a smaller MTU is normal."""
+        translated = self.of(self.source).translated or self.of(self.target).translated
+        return bool(self.wireguard_port) and (translated or not self.direct)
+
+    def narrow_ends(self) -> list[End]:
+        """Between sites, return the ends whose WireGuard device is too small for the network's packets."""
+        ends = (self.source, self.target) if self.between_sites else ()
+        needed = self.mtu + VXLAN_OVERHEAD_V6
+        return [end for end in ends if 0 < self.survey(end).device("tunnel").mtu < needed]
 
     @property
     def tunnelled(self) -> bool:

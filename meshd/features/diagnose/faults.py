@@ -22,6 +22,7 @@ class Cause(enum.StrEnum):
     BACKENDS = enum.auto()
     BRIDGE = enum.auto()
     CHECKSUMS = enum.auto()
+    CLIENT = enum.auto()  # a WireGuard client is not connected
     CONNTRACK = enum.auto()
     CONTAINER = enum.auto()  # something inside a container that was not found
     DAEMON = enum.auto()

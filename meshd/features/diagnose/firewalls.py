@@ -19,7 +19,7 @@ def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "
     """Name the nftables rule that dropped a probe, if any."""
     rule = seen.dropping_rule
     if rule is not None and ownrules.is_own(rule):
-        if not ownrules.is_routine(rule):
+        if not ownrules.is_routine(rule, seen.dropped):
             why, remedy = ownrules.explain(rule, seen.dropped)
             detail = f"meshd on {place} drops {what}: {why} ({seen.dropped})"
             yield place.fault(Cause.FIREWALL, detail, hint=remedy)

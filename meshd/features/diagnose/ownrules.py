@@ -23,6 +23,11 @@ class Reason(NamedTuple):
     expression: str = ""  # a part of the rule, in nft syntax
 
 
+NAT_REMEDY = (
+    "if the hosts share a private network, as in a cloud, remove [gossip] advertise from their settings, run "
+    "`meshctl reload`, and give the public address to `meshctl token --address` instead; otherwise use an "
+    "encrypted network, or turn NAT off between the hosts if the router is yours"
+)
 _OWN_PORTS = "containers and other programs may not send to meshd's own gossip and tunnel ports"
 # The first match counts.
 REASONS = (
@@ -82,7 +87,7 @@ REASONS = (
     Reason(
         r"m_stranger",
         "the tunnel packets come from an address that this host does not know as a member's",
-        "exempt the tunnel from NAT between the hosts",
+        NAT_REMEDY,
     ),
     Reason(
         r"m_encrypted",
@@ -116,12 +121,14 @@ def is_policy(rule: Rule | None) -> bool:
     return rule is not None and is_own(rule) and rule.table.endswith(POLICY_TABLE)
 
 
-def is_routine(rule: Rule) -> bool:
+def is_routine(rule: Rule, expression: str) -> bool:
     """Return whether one of meshd's rules drops packets as part of its normal work.
 
-    One turns a resolver's failure into an ICMP error for the container (dns/redirect.py), and the other drops
-    a reply after sending a copy (services/balancing/rules.py).
+    One turns a resolver's failure into an ICMP error for the container (dns/redirect.py), one drops a reply
+    after sending a copy (services/balancing/rules.py), and one drops the reset that answers a late packet.
     """
+    if rule.chain == "m_leaving":
+        return "ct state invalid" in expression
     return (rule.chain == "m_host" and rule.table.endswith("_names")) or rule.chain == "m_replies"
 
 

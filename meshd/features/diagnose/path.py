@@ -32,15 +32,16 @@ from meshd.model import text_first
 
 AWAY = ("left", "forgotten")
 PORTS_LISTED_MAX = 10
+LOSS_REMEDY = "look for congestion, a rate limit or a faulty link between the two hosts"
 # The families of the chains that an IPv4 or IPv6 packet does not meet, by IP version.
 OTHER_FAMILIES = {4: ("ip6", "ip6tables-legacy"), 6: ("ip", "iptables-legacy")}
 
 
 def examine(path: Path) -> list[Finding]:
     """Run all checks on the path from a container."""
-    found = [*_membership(path), *_routes(path)]
+    found = [*_membership(path), *_routes(path), *_narrow_site(path)]
     if path.reply is not None and path.reply.well:
-        found += [*_silent_daemons(path, works=True), *_shaping(path), *_application(path)]
+        found += [*_silent_daemons(path, works=True), *_loss(path), *_shaping(path), *_application(path)]
     else:
         found += [each for end in dict.fromkeys((path.source, path.target)) for each in _interface(path, end)]
         found += [*_source(path), *_records(path), *_devices(path), *_kernel(path)]
@@ -92,7 +93,7 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
         path = replace(path, source=source, target=target)
     ways, target = (Way(path, "out"), Way(path, "back")), path.target
     if not (found := [*_membership(path)]):
-        found += _routes(path)
+        found += [*_routes(path), *_narrow_site(path)]
         for way in ways if path.direct else ():
             found += follow(way.between_hosts(f"gossip_{way.direction}", path.gossip_port, "control"))
         found += _tunnel(path)
@@ -112,6 +113,8 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
         success = f"{target.name} answers {target.host_name}"
     else:
         success = f"nothing wrong was found up to {target.name}"
+        if not best(found):
+            found.append(Step("reply", "unknown", f"{target.name} was not seen to answer", target.host_name))
     return [*found, *_obstacles(path, found), Summary(success)]
 
 
@@ -368,9 +371,18 @@ def _probes(path: Path) -> Iterator[Finding]:
         yield Fault(Cause.ROUTE, what, source.host_name, f"look at the routes in {source.name}: ip route")
 
 
+def slight_loss(lost: int, sent: int) -> Iterator[Step]:
+    """Warn of lost probes that are too few to be a fault."""
+    if lost:
+        what = f"packet loss: {lost} of {sent} probes ({lost / sent:.1%}) got no answer"
+        yield Step("loss", "warn", what, remedy=LOSS_REMEDY)
+
+
 def _loss(path: Path) -> Iterator[Finding]:
     """Find where packets are dropped on a path with partial loss."""
-    if not path.lossy:
+    if not path.lossy or (path.reply and path.reply.well):
+        counts = (path.reply.lost, path.reply.sent) if path.reply else path.connections_lost
+        yield from slight_loss(*counts) if counts else ()
         return
     ends = (path.source, path.target)
     losses = [
@@ -383,14 +395,13 @@ def _loss(path: Path) -> Iterator[Finding]:
             f"the network between {ends[0].host_name} and {ends[1].host_name} loses packets: "
             f"{lost} of {sent} connection attempts got no answer"
         )
-    remedy = "look for congestion, a rate limit or a faulty link between the two hosts"
     for end in ends:
         devices = path.survey(end).devices.items()
         used = [device for role, device in devices if path.tunnelled or role.startswith("port ")]
         yield from causes.traffic_control(Place(end.host_name), used, "packets", partial=True)
         used = [*path.container(end).devices.values()]
         yield from causes.traffic_control(Place.of(end), used, "packets", partial=True)
-    yield from (Fault(Cause.LOSS, loss, "", remedy, certainty=Certainty.SILENCE) for loss in losses)
+    yield from (Fault(Cause.LOSS, loss, "", LOSS_REMEDY, certainty=Certainty.SILENCE) for loss in losses)
 
 
 def _sizes(path: Path) -> Iterator[Finding]:
@@ -408,8 +419,7 @@ def _sizes(path: Path) -> Iterator[Finding]:
 def _path_mtu(path: Path) -> Iterator[Finding]:
     """Check the path MTU although no large probe has failed. A small MTU does not explain other losses."""
     # A smaller MTU is normal on the way to a home. `status` reports it if that path also drops fragments.
-    to_home = not path.direct or any(path.of(end).translated for end in (path.source, path.target))
-    for each in _compare_mtu(path, fragments=to_home and bool(path.wireguard_port)):
+    for each in _compare_mtu(path, fragments=path.between_sites):
         yield replace(each, certainty=Certainty.BESIDE) if isinstance(each, Fault) else each
 
 
@@ -421,7 +431,7 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
-    for end in (path.source, path.target):
+    for end in () if path.between_sites else (path.source, path.target):
         underlay = path.survey(end).devices.get("underlay")
         yield from causes.wrong_mtu(Place(end.host_name), underlay, needed, path.network)
         route = path.survey(end).routes.get("tunnel")
@@ -437,9 +447,8 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
             # tbf drops packets that exceed its burst size. Other qdiscs drop some packets of any size.
             for host, uplink in _rate_limited(path):
                 yield from causes.traffic_control(host, [uplink], "large packets")
-            excess = needed - min(path.of(each).carried or measured for each in (end, other))
-            excess += -excess % PADDED_TO if path.wireguard_port else 0
-            remedy = f"raise the MTU of the path, or recreate the network with --mtu {path.mtu - excess}"
+            remedy = _recreate(path, measured)
+            remedy = remedy if path.between_sites else f"raise the MTU of the path, or {remedy}"
             what = f"{way}, and {path.network} needs {needed}"
             for host, uplink in _rate_limited(path)[:1]:
                 what += (
@@ -451,6 +460,25 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
             yield Fault(Cause.MTU, what, end.host_name, remedy)
         else:
             yield Passed("mtu", way, end.host_name, "the path MTU")
+
+
+def _narrow_site(path: Path) -> Iterator[Step]:
+    """Warn of a network whose MTU is too large for a host at another site, where it cannot be raised."""
+    if nics := [(path.survey(end).device("underlay").mtu, end.host_name) for end in path.narrow_ends()]:
+        mtu, host = min(nics)
+        what = (
+            f"{path.network}'s MTU of {path.mtu} is too large for {host}, whose interface has MTU {mtu}: "
+            "TCP is clamped to fit, but other large packets may be lost"
+        )
+        yield Step("mtu", "warn", what, host, f"if you need those, {_recreate(path, mtu)}")
+
+
+def _recreate(path: Path, limit: int) -> str:
+    """Advise a network MTU whose packets fit into ``limit`` bytes, and into the measured path MTUs."""
+    measured = (path.of(end).carried or limit for end in (path.source, path.target))
+    excess = path.mtu + path.overhead - min(limit, *measured)
+    excess += -excess % PADDED_TO if path.wireguard_port else 0
+    return f"recreate the network with --mtu {path.mtu - excess}"
 
 
 def _rate_limited(path: Path) -> list[tuple[Place, Device]]:

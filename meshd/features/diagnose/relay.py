@@ -32,8 +32,9 @@ from meshd.system.kernel.firewall.packetwatch import PROBE_PORT
 T = TypeVar("T")
 
 RELAYS_TRIED = 3
-# The connection attempts that measure packet loss. Each gives up before TCP would retransmit its SYN.
-ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 16, 0.02, 0.9
+# The connection attempts that measure packet loss. Each gives up before a second SYN could be answered.
+ATTEMPTS, ATTEMPT_EVERY_S, ATTEMPT_S = 120, 0.008, 0.9
+ATTEMPTS_IF_SILENT = 40  # the daemon may be frozen, and its listen queue must not fill up
 SILENT = ("silent", "unreachable")
 
 RelayedName = Literal["", "path-begin", "path-look", "path-end", "path-examine"]
@@ -61,15 +62,20 @@ class Hosts:
         self.through: dict[str, HostId] = {}
         """For each host that cannot be reached directly: the host that relays queries to it."""
         self.connections_lost: tuple[int, int] | None = None
-        """(lost, sent) connection attempts, if a query failed on a path with partial packet loss."""
+        """(lost, sent) connection attempts, if some were lost and others were not."""
 
     async def ask(
-        self, query: Query[Question, T], asked: Question | Mapping[str, Question], *, required: bool = False
+        self,
+        query: Query[Question, T],
+        asked: Question | Mapping[str, Question],
+        *,
+        required: bool = False,
+        measure_loss: bool = False,
     ) -> dict[str, T]:
         """Send a query to all hosts concurrently, and return the answers by host.
 
         ``asked`` is one question for all, or one per host. A host that fails a ``required`` query is added to
-        ``silent`` and not asked again.
+        ``silent`` and not asked again. With ``measure_loss``, packet loss to the hosts is measured meanwhile.
         """
         cluster = self._cluster
         found: dict[str, T] = {}
@@ -80,7 +86,7 @@ class Hosts:
                 found[host] = await self._query(host, query, question)
             except MeshdError as error:
                 direct = isinstance(error, queries.Unanswered) and host not in self.through
-                if direct and await self._loses_packets(host):
+                if direct and await self._loses_packets(host, ATTEMPTS_IF_SILENT, LOSS_MIN):
                     self.silent[host] = Silence(error.what, "repair the packet loss, and try again")
                     return
                 if not required:
@@ -102,29 +108,32 @@ class Hosts:
             for host in self._hosts:
                 if host not in self.silent:
                     nursery.start_soon(one, host)
+                    if measure_loss and host != cluster.me.hex() and host not in self.through:
+                        nursery.start_soon(self._loses_packets, host, ATTEMPTS, 1)
         return found
 
-    async def _loses_packets(self, host: str) -> bool:
-        """Try many connections to ``host``, and return whether several are lost while others succeed.
+    async def _loses_packets(self, host: str, attempts: int, least: int) -> bool:
+        """Try many connections to ``host``, and return whether ``least`` are lost while others succeed.
 
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
         address, answers = stream_address(self._cluster.node, bytes.fromhex(host)), dict[int, Answer]()
-        if address is None:
+        if address is None or (member := self._cluster.members.get(bytes.fromhex(host))) is None:
             return False
+        timeout_s = max(ATTEMPT_S, (member.rtt_s or 0) + ATTEMPT_S / 2)
 
         async def attempt(number: int) -> None:
-            answers[number] = await connect(address.host, address.port, ATTEMPT_S)
+            answers[number] = await connect(address.host, address.port, timeout_s)
 
         async with trio.open_nursery() as nursery:
-            for number in range(ATTEMPTS):
+            for number in range(attempts):
                 nursery.start_soon(attempt, number)
                 await trio.sleep(ATTEMPT_EVERY_S)
         # If no attempt succeeds after the first loss, a frozen daemon's listen queue may have filled up.
         lost = [number for number, answer in answers.items() if answer in SILENT]
-        if len(lost) >= LOSS_MIN and any(answers[each] == "answered" for each in range(min(lost), ATTEMPTS)):
-            self.connections_lost = len(lost), ATTEMPTS
+        if len(lost) >= least and any(answers[each] == "answered" for each in range(min(lost), attempts)):
+            self.connections_lost = len(lost), attempts
         return self.connections_lost is not None
 
     async def _query(self, host: str, query: Query[Question, T], question: Question) -> T:

@@ -11,7 +11,7 @@ from meshd.errors import BadRequest
 from meshd.features.diagnose import backends, collect, paused, sites
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
-from meshd.features.diagnose.path import examine, listens_only, not_tried
+from meshd.features.diagnose.path import examine, listens_only, not_tried, slight_loss
 from meshd.features.diagnose.targets import Trace, end_of
 from meshd.features.services.health import probe, required
 from meshd.features.services.model import spec
@@ -77,6 +77,7 @@ def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Fi
         yield from filter(None, [fault, step])
         yield Summary(f"nothing wrong was found up to {there}")
     elif reply.well:
+        yield from slight_loss(reply.lost, reply.sent)
         yield Passed("reply", f"a backend answers {source.name}", source.host_name)
         yield Summary(f"{source.name} reaches {there}")
     elif fault is None:

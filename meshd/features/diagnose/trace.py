@@ -44,6 +44,8 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
     trace = await targets.resolve(context, request)
     if request.lookup is not None:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
+    if blocked := clients.confinement(trace):
+        return faults.verdict([*_ends(trace), blocked])
     answered = request.reply is not None and request.reply.answer == "answered"
     entry = await published.locate(trace, ask=not answered)
     call = None if entry and entry.publisher else await kubeservices.locate(trace)
@@ -55,7 +57,7 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
     found += [] if best(found) else await _follow(trace, entry, answered=answered)
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
-    return faults.verdict(await paused.review(trace, behind, clients.review(trace, found)))
+    return faults.verdict(await paused.review(trace, behind, await clients.review(trace, found)))
 
 
 def _ends(trace: Trace) -> Iterator[Finding]:

@@ -31,7 +31,7 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
             return within(lambda: probe.try_path(source, target, port, mtu))
 
     for source, target in (("10.8.0.1", "10.8.0.2"), ("fd00::1", "fd00::2")):
-        assert found(source, target, mtu=1500) == {"answer": "answered", "full": True, "sent": 40, "lost": 0}
+        assert found(source, target, mtu=1500) == {"answer": "answered", "full": True, "sent": 250, "lost": 0}
         assert found(source, target, mtu=1501)["full"] is False
         assert found(source, target, port=80) == {"answer": "refused", "full": None}
     assert found("10.8.0.1", "192.0.2.9")["answer"] == "unreachable"

@@ -384,7 +384,7 @@ BETWEEN_HOSTS = {
     "size filter": nft(
         "lan", "bridge", "forward", "udp dport 4789 meta length > 1200 drop", "drops tunnel packets by their size"
     ).says("check the MTU and the firewalls"),
-    "nat": NAT_BETWEEN.says("between the hosts from NAT", verdict="arrives at host2 from 192.0.2.99 instead of 192.0.2.1"),
+    "nat": NAT_BETWEEN.says("turn NAT off", verdict="arrives at host2 from 192.0.2.99 instead of 192.0.2.1"),
     "silent outside": nft(
         "lan", "ip", "input", "meta l4proto icmp drop", "cause is unknown: .* leave host1 by eth0", OUT
     ).says("starting there with", ("host1", "ping .*", "100% packet loss")),
@@ -414,7 +414,7 @@ BETWEEN_HOSTS = {
 
 BY_OWN_RULES = {
     "nat, traced by the receiver": NAT_BETWEEN.says(
-        "exempt the tunnel from NAT", verdict="meshd on host2 drops .*m_stranger", trace="db web", on="host2", stopped="host1"
+        "turn NAT off", verdict="meshd on host2 drops .*m_stranger", trace="db web", on="host2", stopped="host1"
     ),
     "legacy notrack": iptables("host1", "iptables-legacy", "raw", "PREROUTING -s {web} -j CT --notrack", "not masqueraded", OUT).says(
         "delete that rule", ("host1", "nft list ruleset; .*", "-j CT --notrack")

@@ -383,6 +383,31 @@ def test_rm_cuts_a_client_off_while_the_helper_hangs(
 
 
 @long
+@pytest.mark.guest
+def test_trace_calls_a_client_fine_only_where_it_gets_through(
+    lab2: Lab, overlay: str, attach: Attach, add: AddClient, laptop: Laptop
+) -> None:
+    one, two = lab2.hosts
+    db, config = attach(two, overlay, "--name", "db"), add(one, overlay, "laptop")
+
+    def trace(*target: str, on: Host = one) -> str:
+        return on.meshctl("trace", "laptop", *target).stdout
+
+    assert "wrong: laptop is not connected: it has had no handshake" in trace("db")
+    laptop.up(config)
+    laptop.reaches(*db.ips)
+    assert "fine: laptop reaches db" in trace("db")
+    for gateway in (str(ip_network(each)[1]) for each in values(config, "AllowedIPs")):
+        assert "wrong: meshd blocks" in trace(gateway, on=two)
+        assert "fine:" in trace(gateway, "--port", "53", "--udp")
+    stealth = 'type filter hook input priority 0; iifname "mesh" ct state new drop;'
+    with table(laptop.ns, f"table inet own {{ chain in {{ {stealth} }}; }}"):
+        assert "fine: laptop reaches db" in trace(db.v4)
+    laptop.down()
+    assert "wrong: laptop is not connected: its tunnel is silent" in trace("db", on=two)
+
+
+@long
 def test_trace_follows_a_clients_path_from_its_host(
     lab2: Lab, overlay: str, attach: Attach, add: AddClient, laptop: Laptop
 ) -> None:

@@ -48,6 +48,7 @@ class Tcp:
     def __init__(self, monkeypatch):
         self.outcome, self.tried = None, []
         monkeypatch.setattr(trio.socket, "socket", self.socket)
+        monkeypatch.setattr("meshd.features.diagnose.relay.ATTEMPT_EVERY_S", 0)
 
     @contextmanager
     def socket(self, family, kind=socket.SOCK_STREAM):

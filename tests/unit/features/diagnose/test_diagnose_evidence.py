@@ -107,7 +107,7 @@ async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen(
     assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
 
 
-@pytest.mark.parametrize(("after_s", "watches"), [(19, 1), (21, 0)])
+@pytest.mark.parametrize(("after_s", "watches"), [(29, 1), (31, 0)])
 async def test_a_watch_that_nobody_ends_goes_in_time_or_with_the_daemon(autojump_clock, after_s, watches):
     (host,) = World().hosts
     host.kernel.packets = Packets()

@@ -14,7 +14,7 @@ from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker.engine import ContainerFacts
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
-from tests.unit.features.diagnose.asking import trace
+from tests.unit.features.diagnose.asking import Tcp, trace
 
 ID = "0123456789ab" + "f" * 52
 
@@ -39,6 +39,7 @@ def evidence(monkeypatch):
         return found(asked) if callable(found) else found
 
     monkeypatch.setattr(queries, "ask", answer)
+    Tcp(monkeypatch)
     return answers
 
 

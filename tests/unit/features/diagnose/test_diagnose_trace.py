@@ -210,7 +210,7 @@ async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
     found = await site.trace("db")
     assert [name for host, name in site.asked if host == "host1"] == asked
     assert found.ok if at == END else (found.verdict, found.remedy) == ("too slow", "try again")
-    assert site.tcp.tried == []
+    assert at == END or site.tcp.tried == []
 
 
 @pytest.mark.parametrize(
@@ -391,7 +391,18 @@ async def test_a_failed_query_on_a_lossy_path_is_reported_as_loss(site, autojump
     site.answers["host1", END] = {"gossip_out": Seen(frozenset({"leaves"}))}
     site.answers["host2", at], site.tcp.connect = Unanswered("no answer"), connect
     found = await site.ping("host2")
-    assert found.verdict.endswith("loses packets: 8 of 16 connection attempts got no answer")
+    assert found.verdict.endswith("loses packets: 20 of 40 connection attempts got no answer")
+
+
+@pytest.mark.parametrize(("lost", "states"), [(0, []), (1, ["warn"]), (5, ["warn"]), (6, ["wrong"])])
+async def test_a_ping_measures_loss_although_all_queries_are_answered(site, autojump_clock, lost, states):
+    attempts = itertools.count()
+
+    async def connect(_):
+        await trio.sleep(60 if next(attempts) < lost else 1.2)
+
+    site.tcp.connect, site.one.members[site.two.me].rtt_s = connect, 1.2
+    assert [step.state for step in (await site.ping("host2")).steps if step.step == "loss"] == states
 
 
 async def test_a_ping_tests_both_transports_and_starts_with_the_broken_one(site, monkeypatch):

@@ -1,14 +1,17 @@
-"""Traces whose target is a WireGuard client, whose own machine cannot be inspected."""
+"""Traces with an end that is a WireGuard client, whose own machine cannot be inspected."""
 
 import pytest
 from msgspec.structs import replace
 
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.networks.request import NetworkRequest
+from meshd.features.clients.listing import LIST, ClientShape
 from meshd.features.diagnose.evidence import LOOK
 from meshd.features.diagnose.facts import Facts, Reply, Route, Survey
+from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network
 from tests.support.trace_site import Site
+from tests.unit.features.diagnose.asking import trace
 
 LAPTOP = b"\xbb" * 16
 
@@ -31,6 +34,37 @@ async def test_a_silent_client_is_blamed_only_if_the_source_has_no_fault(site):
     assert "ip route del blackhole" in found.remedy
 
 
-async def test_without_a_probe_the_trace_says_that_the_tunnel_was_not_tested(site):
-    found = await site.trace("laptop", 80)
-    assert ("client", "unknown") in [(step.step, step.state) for step in found.steps]
+async def test_a_client_that_answers_some_pings_has_packet_loss(site):
+    found = await site.trace("laptop", 80, Reply("answered", sent=250, lost=50))
+    assert found.verdict.endswith("between host2 and laptop probably loses packets")
+
+
+@pytest.mark.parametrize("ends", [("web", "laptop", 80), ("laptop", "web", 80, Reply("answered"))])
+@pytest.mark.parametrize(
+    ("handshake", "received", "answer", "state"),
+    [
+        pytest.param(None, [0], "silent", "wrong", id="never connected"),
+        pytest.param(1, [180], "silent", "wrong", id="gone"),
+        pytest.param(1, [180] * 10 + [212], "silent", "ok", id="firewall on the client"),
+        pytest.param(1, [None], "answered", "ok", id="earlier helper"),
+        pytest.param(1, [None], "silent", "warn", id="earlier helper, silent client"),
+    ],
+)
+async def test_a_client_is_connected_only_if_it_is_heard(
+    site, autojump_clock, ends, handshake, received, answer, state
+):
+    counts = iter(received)
+    client = ClientShape("laptop", "blue", "host2", ["10.1.0.3"], {}, "ready", handshake=handshake)
+    site.answers["host2", LIST] = lambda: [replace(client, received_bytes=next(counts, received[-1]))]
+    site.answers["host2", LOOK] = Facts(answer=answer)
+    found = await trace(site.one, TraceRequest(*ends))
+    assert [step.state for step in found.steps if step.step == "client"] == [state]
+
+
+@pytest.mark.parametrize(
+    ("target", "port", "blocked"),
+    [("192.168.1.5", 445, True), ("10.1.0.1", 22, True), ("10.1.0.1", 53, False), ("web", 80, False)],
+)
+async def test_a_client_is_confined_even_if_an_earlier_helper_lets_probes_pass(site, target, port, blocked):
+    found = await trace(site.one, TraceRequest("laptop", target, port, Reply("answered")))
+    assert (found.ok, found.verdict.startswith("meshd blocks")) == (not blocked, blocked)

@@ -144,3 +144,11 @@ def test_a_daemon_that_does_not_know_of_ignored_connections_still_gives_its_verd
         (400, refusal) if "ignored" in asked.body["reply"] else (200, WRONG)
     )
     assert "wrong: a row is missing" in meshctl("trace", "web", "db", "--port", "80").stdout
+
+
+def test_a_path_without_a_reply_is_not_called_fine(daemon, meshctl):
+    steps = [{"step": "reply", "state": "unknown", "host": "", "detail": "not tried", "remedy": ""}]
+    found = {"ok": True, "verdict": "nothing wrong was found", "remedy": "", "steps": steps}
+    daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, found)}
+    result = meshctl("trace", "web", "db")
+    assert (result.exit_code, result.stdout.splitlines()[2].split()[0]) == (0, "partly:")
