@@ -77,8 +77,10 @@ def pppoe(site, host):
     """Limit a site's connection to 1,492 bytes. Only a home's router reports larger packets, on their way out."""
     if host.home:
         wires.batch(site.switch(host), [f"link set {homes.WAN} mtu {PPPOE_MTU}"])
+    clamp = "tcp flags syn tcp option maxseg size set 1432"  # as DSL routers do
+    limit = f"meta l4proto != tcp meta length > {PPPOE_MTU} drop"  # TCP packets are not yet segmented here
     rules = "".join(
-        f'{way} "{_port(host)}" meta length > {PPPOE_MTU} drop; ' for way in ("iifname", "oifname")
+        f'{way} "{_port(host)}" {rule}; ' for way in ("iifname", "oifname") for rule in (clamp, limit)
     )
     chain = f"chain line {{ type filter hook forward priority 0; {rules} }};"
     wires.nft(site.lab.lan, f"table bridge pppoe{host.number} {{ {chain} }}")
