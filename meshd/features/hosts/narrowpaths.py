@@ -201,17 +201,18 @@ class NarrowPaths:
         tested = {host: paths[host].fragments for host in self._mtus if host in paths}
         self._whole_only |= {host for host, carried in tested.items() if carried is False}
         self._whole_only = {host for host in self._whole_only if host in self._mtus and not tested.get(host)}
-        self._limits.replace(
-            {
-                (host, id_): limit_of(
-                    cluster.networks[id_], mine.vtep, mtu, fragments=host not in self._whole_only
-                )
-                for host, mtu in self._mtus.items()
-                for id_, size in needs.items()
-                if mtu < size
-            }
-            | self._relayed_limits(needs)
-        )
+        limits = {
+            (host, id_): limit_of(
+                cluster.networks[id_], mine.vtep, mtu, fragments=host not in self._whole_only
+            )
+            for host, mtu in self._mtus.items()
+            for id_, size in needs.items()
+            if mtu < size
+        } | self._relayed_limits(needs)
+        # WireGuard fragments only the packets that fit its device, whose MTU follows this host's interface.
+        if any(limit.encrypted and needs[id_] > mine.underlay_mtu for (_, id_), limit in limits.items()):
+            limits |= {key: each._replace(fragments=False) for key, each in limits.items() if each.encrypted}
+        self._limits.replace(limits)
         await self._program(mine.vtep, mine.tunnel_port)
 
     def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], Limit]:
@@ -269,7 +270,7 @@ class NarrowPaths:
         kernel, ports = cluster.kernel, (wireguard_port, cluster.settings.gossip.port)
         limited = [(host, limit) for (host, _), limit in self._limits.limits.items() if limit.needs_errors]
         routes, wireguard = self._limits.routes(), names.tunnel(cluster.me)
-        for host in (host for host, limit in limited if limit.encrypted):
+        for host in (host for host, limit in limited if limit.encrypted and host in self._mtus):
             route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
             routes[route] = tunnel_room(self._mtus[host], own)
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.

@@ -1,5 +1,8 @@
 """Sites whose connections differ: a distant server, and homes that have only a dynamic DNS name."""
 
+import itertools
+import subprocess
+
 import pytest
 
 from meshctl.lab import wires
@@ -76,6 +79,26 @@ def test_two_homes_need_only_forwarded_ports_and_a_name(tmp_path, layout):
         site.all_alive()
         for host in site.hosts:
             ends(host)
+
+
+@pytest.mark.parametrize(("interface", "network"), [(1492, 1370), (1500, 8858)], ids=["PPPoE", "jumbo"])
+def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path, interface, network):
+    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,))), bare=True) as site:
+        server, *hidden = site.hosts
+        wires.batch(server.ns, [f"link set eth0 mtu {9000 if network > 1500 else 1500}"])
+        site.join(server)
+        server.json("network", "create", "blue", "--encrypted", "--ipv6", "--mtu", str(network))
+        for host in hidden:
+            wires.batch(host.ns, [f"link set eth0 mtu {interface}"])
+            site.join(host)
+        site.all_alive()
+        reaches(*hidden, "relay", server)
+        *others, home = (site.attach(host, "blue", host.name) for host in site.hosts)
+        talk(*others, home)
+        for other, target in itertools.product(others, (home.v4, home.v6)):
+            ping = [*wires.netns_prefix(other.ns), "ping", "-nq", "-c1", "-W1", "-s3000", target]
+            wait_for(" ".join(ping), RESUMES_S, lambda ping=ping: not subprocess.call(ping))
+            assert carries(other, home)
 
 
 def test_a_site_with_a_new_ipv6_address_is_found_by_its_name_through_a_firewall(tmp_path):
