@@ -35,6 +35,7 @@ def site(tmp_path):
 @pytest.fixture
 def pair(site):
     """A container in each home. They have reached each other through the server."""
+    site.all_alive()
     found = site.containers("blue", *site.hosts[1:])
     talk(*found)
     return found
