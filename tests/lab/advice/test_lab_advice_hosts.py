@@ -325,7 +325,7 @@ def test_records_that_need_tcp_arrive_once_the_ban_is_lifted(site):
 def test_the_advice_for_a_kernel_that_stays_wrong_shows_the_cause(site):
     host, out = site.host, "web 192.0.2.254"
     run(host, "iptables-legacy -P FORWARD DROP")
-    command = printed(host, "kernel: .* if it persists: (.*)")
+    command = printed(host, "kernel: .* for the cause, run: (.*)")
     assert found(host, "differs from the desired state")["remedy"] == command
     assert not site.flows(out)
     run(host, re.search("iptables-legacy filter FORWARD.*; run: (.*)", shown(host, command))[1])
