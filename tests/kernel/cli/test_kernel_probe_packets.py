@@ -14,12 +14,14 @@ import pytest
 from meshctl.namespaces import probe
 
 HERE, THERE = "127.0.0.2", "127.0.0.3"
+SO_RCVBUFFORCE = 33
 
 
 @pytest.fixture
 def icmp(netns):
     """A socket that sees all ICMP packets."""
     with netns.call(socket.socket, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as made:
+        made.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 4 << 20)  # room for a whole series
         made.settimeout(30)
         yield made
 
@@ -54,10 +56,10 @@ def test_loss_and_the_full_size_are_tested_only_with_an_mtu(netns, icmp, server,
 def test_lost_pings_are_counted(netns):
     netns.run(
         "nft",
-        "table ip t { chain c { type filter hook input priority 0; icmp type echo-request numgen inc mod 4 0 drop; }; }",
+        "table ip t { chain c { type filter hook input priority 0; icmp type echo-request numgen inc mod 5 0 drop; }; }",
     )
     found = netns.call(probe.try_path, HERE, THERE, 0, 1400)
-    assert (found["answer"], found["full"], found["lost"]) == ("answered", True, probe.SERIES // 4)
+    assert (found["answer"], found["full"], found["lost"]) == ("answered", True, probe.SERIES // 5)
 
 
 @pytest.mark.long
