@@ -379,7 +379,7 @@ async def test_diff_events_token_version_and_health():
     assert (await site.ask("GET", "/v1/events?follow=2"))[0] == 400
     assert (await site.ask("GET", "/v1/token"))[1] == {
         "seeds": ["192.0.2.1:7947", "192.0.2.2:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=",
-        "former": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
+        "former": [], "names": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
     }  # fmt: skip
     assert (await site.ask("GET", "/v1/version"))[1] == {"version": __version__}
     assert await site.ask("GET", "/healthz") == (200, {"ready": True})
