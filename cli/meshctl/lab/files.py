@@ -79,6 +79,7 @@ state /var/lib/meshd
 run /run/meshd
 run/plugins /run/docker/plugins
 PLACES
+[ ! -d /var/lib/meshd-compose ] || mount -t tmpfs -o mode=755 host /var/lib/meshd-compose
 sed -i /^meshd:/d /etc/passwd /etc/group
 echo "meshd:x:$user:$user::/nonexistent:/usr/sbin/nologin" >>/etc/passwd
 echo "meshd:x:$user:" >>/etc/group
@@ -100,7 +101,8 @@ private copy, and ``bind:PATH`` stays shared with this machine.
 
 /run/netns propagates in both directions, so a namespace that ip-netns(8) creates on any host can be entered
 from all. The configuration of this machine's network managers is removed, because they do not manage the
-host's devices. In /proc/sys, only the network settings are writable.
+host's devices, and this machine's Compose projects are hidden. In /proc/sys, only the network settings are
+writable.
 """
 
 ENTER = """

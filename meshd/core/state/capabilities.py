@@ -14,6 +14,7 @@ from meshd.model import HostId, text_first
 SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short: a gossiped suspicion carries the whole list in one datagram.
     "checks",  # runs HTTPS health checks, and those with settings such as a timeout
+    "compose",  # answers queries about a Compose project's containers and data
     "domains",  # enforces policy rules for domains, the internet and SCTP ports
     "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request

@@ -16,6 +16,7 @@
     hold JSON       make containers wait for their turn when they start (turns.py)
     joining JSON    describe the starting container that has an endpoint (joining.py)
     member JSON     name that container
+    compose JSON    list a Compose project's containers and volumes (projects.py)
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -35,7 +36,7 @@ from meshd.core.plan.source_routing import Way
 from meshd.errors import KernelError
 from meshd.features.dns.snapshot import Snapshot
 from meshd.features.dns.standby import Standby
-from meshd.runtimes.docker import engine, helperlink, joining, sandboxes, starts
+from meshd.runtimes.docker import engine, helperlink, joining, projects, sandboxes, starts
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, Reply, Request
 from meshd.runtimes.docker.intercept import Interception, identity, netlink_in
 from meshd.system.kernel.devices.inside import add_source_routing
@@ -137,6 +138,8 @@ class DnsHelper:
             self._parts.append(request.subject)
             if not request.subject:
                 self._snapshot, self._parts = "".join(self._parts), []
+        elif verb == "compose":
+            await self._send_project(request)
         elif verb == "release":
             self._release(key)
         elif verb == "route":
@@ -161,6 +164,12 @@ class DnsHelper:
             else:
                 sockets.append(found.client(verb))
         return None
+
+    async def _send_project(self, request: Request) -> None:
+        question = msgspec.json.decode(request.subject, type=projects.Question)
+        text = msgspec.json.encode(await projects.read(self._engine, question)).decode()
+        for start in range(0, len(text), helperlink.PART_CHARS):
+            await self._send(helperlink.Part(request.id, text[start : start + helperlink.PART_CHARS]))
 
     async def _resolvers(self, key: str) -> list[str] | None:
         if (sandbox := self._sandboxes.by_key.get(key)) is None:

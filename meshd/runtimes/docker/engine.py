@@ -133,6 +133,7 @@ class Mount(msgspec.Struct, frozen=True):
     Name: str = ""  # 64 random hex digits for an anonymous volume
     Destination: str = ""
     RW: bool = False
+    Source: str = ""  # the path on the host
 
 
 class Container(msgspec.Struct, frozen=True):

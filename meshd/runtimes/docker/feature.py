@@ -1,6 +1,7 @@
 """Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -19,11 +20,13 @@ from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import Deferred, on_demand
 
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
+    from meshd.runtimes.docker.helperlink import HelperLink
 
 
 @on_demand
@@ -33,10 +36,17 @@ async def _routes() -> Sequence[Route]:
     return ROUTES
 
 
+@on_demand
+async def _compose_routes() -> Sequence[Route]:
+    from meshd.runtimes.docker.projectsurvey import ROUTES
+
+    return ROUTES
+
+
 class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
-    routes = (Deferred(("/v1/docker",), _routes),)
+    routes = (Deferred(("/v1/docker",), _routes), Deferred(("/v1/compose",), _compose_routes))
 
     def __init__(
         self,
@@ -86,7 +96,7 @@ class DockerFeature(Feature):
         binding.keep_all_aux(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
-        """Follow Docker's containers and networks, and answer queries about paused containers."""
+        """Follow Docker's containers and networks, and answer queries about them."""
         sync = self.network_sync
         on_record: dict[int, Callable[[Change], None]] = {
             Kind.ATTACHMENT: self._attachment_changed,
@@ -105,8 +115,18 @@ class DockerFeature(Feature):
             queries=[
                 dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause),
                 dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log),
+                Deferred(("compose",), self._compose_handlers),
             ],
         )
+
+    @on_demand
+    async def _compose_handlers(self) -> list[Handler]:
+        from meshd.runtimes.docker.projectsurvey import SURVEY, answer
+
+        return [SURVEY.answered_by(partial(answer, self.cluster, self._start_helper))]
+
+    async def _start_helper(self) -> "HelperLink | None":
+        return await (await self.load()).requesters.helper()
 
     def _note_use(self, change: Change) -> None:
         if change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):

@@ -17,11 +17,12 @@ import trio
 from meshd.runtimes.docker.sandboxes import Sandbox
 
 MESSAGE_MAX_BYTES = 1 << 17
+PART_CHARS = MESSAGE_MAX_BYTES // 8  # JSON needs at most six bytes for a character
 SOCKETS_MAX = 3  # per message
 
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
-    "installation", "survey", "locked", "hold", "joining", "member", "route", "snapshot",
+    "installation", "survey", "locked", "hold", "joining", "member", "route", "snapshot", "compose",
 ]  # fmt: skip
 
 
@@ -39,6 +40,13 @@ class Reply(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     id: int
     error: str = ""
     words: list[str] | None = None
+
+
+class Part(msgspec.Struct, frozen=True, tag=True):
+    """One word of an answer that may be too long for a message. A Reply without words follows the last."""
+
+    id: int
+    word: str
 
 
 class Described(msgspec.Struct, frozen=True, tag=True):
@@ -82,16 +90,19 @@ class HelperLink:
         self._ids = itertools.count()
         self._waiting: dict[int, trio.Event] = {}
         self._replies: dict[int, tuple[Reply, list[socket.socket]]] = {}
+        self._parts: dict[int, list[str]] = {}
 
     async def run(self, on_news: Callable[[Described | EngineState], None]) -> None:
         """Receive messages until the helper exits. Raises OSError, msgspec.DecodeError."""
-        decoder = msgspec.json.Decoder(Reply | Described | EngineState)
+        decoder = msgspec.json.Decoder(Reply | Part | Described | EngineState)
         while True:
             data, sockets = await receive(self._channel)
             if not data:
                 return
             message = decoder.decode(data)
-            if not isinstance(message, Reply):
+            if isinstance(message, Part):
+                self._parts.get(message.id, []).append(message.word)
+            elif not isinstance(message, Reply):
                 on_news(message)
             elif message.id in self._waiting:
                 self._replies[message.id] = message, sockets
@@ -115,6 +126,7 @@ class HelperLink:
     async def _exchange(self, verb: Verb, subject: str) -> tuple[Reply, list[socket.socket]]:
         id_ = next(self._ids)
         self._waiting[id_] = trio.Event()
+        parts = self._parts[id_] = []
         try:
             with contextlib.suppress(OSError):  # the helper has exited, so ``run`` is about to return
                 async with self._sending:
@@ -122,12 +134,12 @@ class HelperLink:
             await self._waiting[id_].wait()
             reply, sockets = self._replies.pop(id_)
         finally:
-            del self._waiting[id_]
+            del self._waiting[id_], self._parts[id_]
             if id_ in self._replies:  # cancelled just as the reply arrived
                 _close(self._replies.pop(id_)[1])
         if reply.error:
             raise HelperError(reply.error)
-        return reply, sockets
+        return Reply(id_, words=parts) if parts else reply, sockets
 
 
 def _close(sockets: Sequence[socket.socket]) -> None:

@@ -27,7 +27,7 @@ from meshd.runtimes.docker import binding, engine, joining, starts
 from meshd.runtimes.docker.datadir import Installation
 from meshd.runtimes.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.helperlink import HelperError, Verb
+from meshd.runtimes.docker.helperlink import HelperError, HelperLink, Verb
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.runtimes.docker.starts import Question, Survey
 from meshd.system.agent.cluster import Cluster
@@ -146,6 +146,14 @@ class Requesters:
         )
         words = await self._ask("joining", question)
         return msgspec.json.decode(words[0], type=ContainerFacts) if words else None
+
+    async def helper(self) -> HelperLink | None:
+        """Start the helper unit if necessary, and return the link to it. None if it cannot be reached."""
+        proxies = self._proxies
+        self._wake()
+        proxies.end_backoff()
+        await proxies.until(lambda: proxies.link is not None or not proxies.expected, engine.ANSWER_S)
+        return proxies.link
 
     async def _ask(
         self, verb: Verb, asked: str | msgspec.Struct = "", patience_s: float = engine.ANSWER_S

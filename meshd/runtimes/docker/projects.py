@@ -1,0 +1,129 @@
+"""Reads a Compose project's containers and volumes from Docker. This runs in the helper unit.
+
+Only the fields of ``Inventory`` are passed on, because commands and labels may contain secrets.
+"""
+
+import re
+from pathlib import PurePosixPath
+from typing import Annotated
+from urllib.parse import quote
+
+import msgspec
+
+from meshd.core.state import compose
+from meshd.runtimes.docker import engine
+
+WORKING_DIR = "com.docker.compose.project.working_dir"
+
+VolumeName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*\Z", max_length=255)]
+
+
+class Question(msgspec.Struct, frozen=True):
+    """Asks for a project's containers, and which of ``volumes`` exist. Decoding validates the names."""
+
+    project: Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
+    volumes: Annotated[list[VolumeName], msgspec.Meta(max_length=200)] = []  # so that it fits in a query
+
+
+class ComposeMount(msgspec.Struct, frozen=True):
+    """A writable mount, whose ``type`` is "volume" or "bind".
+
+    ``source`` is a volume's name or a host path. A path in the project's folder is relative, as in "./data".
+    """
+
+    type: str
+    source: str
+    target: str
+
+
+class ComposeContainer(msgspec.Struct, frozen=True):
+    """A container of a Compose project.
+
+    ``state`` is Docker's, such as "running" or "exited". ``health`` is "starting", "healthy", "unhealthy" or
+    empty. ``meshd`` is true if the container has a live meshd endpoint.
+    """
+
+    id: str
+    name: str
+    service: str
+    state: str
+    health: str
+    exit_code: int
+    image: str
+    networks: list[str]
+    meshd: bool
+    mounts: list[ComposeMount]
+
+
+class Inventory(msgspec.Struct, frozen=True):
+    """The answer to a ``Question``. The daemon sets each container's ``meshd`` from ``endpoints``."""
+
+    containers: list[ComposeContainer] = []
+    volumes: list[str] = []
+    endpoints: dict[str, dict[str, str]] = {}  # by container id: the MAC for each of Docker's endpoint ids
+
+
+class _Listed(engine.ContainerSummary, frozen=True):
+    Names: list[str] | None = None  # includes "/CLIENT/ALIAS" for each link to the container
+    Image: str = ""
+    Status: str = ""  # such as "Up 2 seconds (health: starting)" or "Exited (1) 3 days ago"
+    NetworkSettings: engine.Settings | None = None
+    Mounts: list[engine.Mount] | None = None
+
+
+class _Volume(msgspec.Struct, frozen=True):
+    Name: str
+
+
+class _Volumes(msgspec.Struct, frozen=True):
+    Volumes: list[_Volume] | None = None
+
+
+async def read(path: str, question: Question) -> Inventory:
+    """Ask the engine whose socket is at ``path``. Raises engine.UNANSWERED, trio.TooSlowError."""
+    # The second label also excludes a `docker run` that inherits the first from an image built by Compose.
+    labels = _filter("label", [f"{compose.PROJECT}={question.project}", f"{compose.ONE_OFF}=False"])
+    found = Inventory()
+    for listed in await engine.get(path, f"/containers/json?all=true&{labels}", list[_Listed]):
+        networks = (listed.NetworkSettings or engine.Settings()).Networks or {}
+        found.containers.append(container := _container(listed, sorted(networks)))
+        found.endpoints[container.id] = {
+            n.EndpointID: n.MacAddress for n in networks.values() if n.EndpointID
+        }
+    if question.volumes:  # Docker's filter also matches parts of names
+        similar = await engine.get(path, f"/volumes?{_filter('name', question.volumes)}", _Volumes)
+        found.volumes.extend(sorted({each.Name for each in similar.Volumes or ()} & {*question.volumes}))
+    return found
+
+
+def _filter(key: str, values: list[str]) -> str:
+    return f"filters={quote(msgspec.json.encode({key: values}))}"
+
+
+def _container(listed: _Listed, networks: list[str]) -> ComposeContainer:
+    labels = listed.Labels or {}
+    health = re.search(r"(starting|healthy|unhealthy)\)", listed.Status)
+    exit_code = re.search(r"\((-?[0-9]+)\)", listed.Status)
+    return ComposeContainer(
+        id=listed.Id[:12],
+        name=next((each[1:] for each in listed.Names or () if each.count("/") == 1), ""),
+        service=labels.get(compose.SERVICE, ""),
+        state=listed.State,
+        health=health[1] if health else "",
+        exit_code=int(exit_code[1]) if exit_code else 0,
+        image=listed.Image,
+        networks=networks,
+        meshd=False,
+        mounts=[
+            ComposeMount(each.Type, _source(each, labels.get(WORKING_DIR, "")), each.Destination)
+            for each in sorted(listed.Mounts or (), key=lambda each: each.Destination)
+            if each.RW and each.Type in ("volume", "bind")
+        ],
+    )
+
+
+def _source(mount: engine.Mount, folder: str) -> str:
+    if mount.Type == "volume":
+        return mount.Name
+    path = PurePosixPath(mount.Source)
+    return "/".join((".", *path.relative_to(folder).parts)) if path.is_relative_to(folder) else str(path)

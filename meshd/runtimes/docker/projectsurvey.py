@@ -1,0 +1,143 @@
+"""The route and the query with which `meshctl compose` finds a project's containers and data on all hosts."""
+
+import os
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+import trio
+
+from meshd.config import COMPOSE_DIR, DockerSettings
+from meshd.core.plan.recovered import is_recovered
+from meshd.core.swim.members import State
+from meshd.errors import BadRequest, StateError, Unavailable
+from meshd.features.hosts import queries
+from meshd.model import HostId, text_mac
+from meshd.runtimes.docker import engine, projects
+from meshd.runtimes.docker.helperlink import HelperError, HelperLink
+from meshd.runtimes.docker.projects import ComposeContainer, Inventory, Question
+from meshd.system.agent import query
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Call, Query, Route, hosts_named
+from meshd.system.storage import files
+
+CAPABILITY = "compose"
+UNREACHABLE = "it is unreachable"
+DOCKERD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/snap/docker/current/bin"
+VOLUMES = Query("volumes", "Names of Docker volumes to look for, separated by commas.")
+HOSTS = Query("hosts", "Ask only these hosts: names or ids, separated by commas.")
+
+StartHelper = Callable[[], Awaitable[HelperLink | None]]
+
+
+class ComposeHost(msgspec.Struct, frozen=True):
+    """One host's part of a Compose project.
+
+    ``error`` says why the host could not be asked, and the lists are then empty. ``volumes`` has those of the
+    requested volumes that exist. ``data`` has the volumes and folders whose current data is on this host, as
+    `meshctl compose` recorded them.
+    """
+
+    host: str
+    error: str = ""
+    containers: list[ComposeContainer] = []
+    volumes: list[str] = []
+    data: list[str] = []
+
+
+class ComposeProject(msgspec.Struct, frozen=True):
+    """A Compose project on each host, except those that have left or were forgotten."""
+
+    hosts: list[ComposeHost]
+
+
+# A host may have to wait both for its helper unit and for Docker.
+SURVEY = query.Query("compose", Question, ComposeHost, 2 * engine.ANSWER_S + 1)
+
+
+async def _show_compose_project(cluster: Cluster, call: Call) -> ComposeProject:
+    """List a Compose project's containers, volumes and data on all hosts."""
+    given = {key: text.split(",") for key, text in call.request.query.items() if text}
+    try:
+        question = msgspec.convert(
+            {"project": call.path_value, "volumes": given.get("volumes", [])}, Question
+        )
+    except msgspec.ValidationError as error:
+        raise BadRequest(
+            f"invalid project or volumes: {error}", "docker compose config shows the names"
+        ) from None
+    named = {host for name in given.get("hosts", ()) for host in hosts_named(cluster, name)}
+    hosts = (named or {cluster.me, *cluster.members}) - cluster.gone()
+    answers, errors = await queries.gather(hosts, lambda host: _ask(cluster, host, question))
+    found = [msgspec.structs.replace(each, host=cluster.host_name(host)) for host, each in answers.items()]
+    for host, reason in errors.items():
+        name = cluster.host_name(host)
+        found.append(ComposeHost(name, reason.removeprefix(f"host {name}: ")))
+    return ComposeProject(sorted(found, key=lambda each: each.host))
+
+
+async def _ask(cluster: Cluster, host: HostId, question: Question) -> ComposeHost:
+    if host != cluster.me:
+        if (member := cluster.members.get(host)) is None or member.state is State.FAILED:
+            raise Unavailable(UNREACHABLE)
+        if CAPABILITY not in member.facts.features:
+            raise Unavailable("it runs an earlier version of meshd")
+    try:
+        return await queries.ask(cluster, host, SURVEY, question)
+    except queries.Unanswered:
+        raise Unavailable(UNREACHABLE) from None
+
+
+async def answer(cluster: Cluster, start_helper: StartHelper, question: Question) -> ComposeHost:
+    """Describe this host's part of a project. Raises Unavailable rather than leave anything out."""
+    data = await trio.to_thread.run_sync(_recorded_data, question.project)
+    try:
+        found = await _inventory(cluster.settings.docker, start_helper, question)
+    except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
+        raise Unavailable(f"its Docker does not answer ({engine.describe_error(error)})") from None
+    attached = _attached(cluster, found)
+    containers = [msgspec.structs.replace(each, meshd=each.id in attached) for each in found.containers]
+    containers.sort(key=lambda each: each.name)
+    return ComposeHost(cluster.host_name(cluster.me), "", containers, found.volumes, data)
+
+
+def _recorded_data(project: str) -> list[str]:
+    path = Path(COMPOSE_DIR, f"{project}.data.json")
+    try:
+        return [] if (text := files.read(path)) is None else msgspec.json.decode(text, type=list[str])
+    except (StateError, ValueError):
+        raise Unavailable(f"its file {path} is not a world-readable JSON list of names") from None
+
+
+async def _inventory(settings: DockerSettings, start_helper: StartHelper, question: Question) -> Inventory:
+    if not _has_docker(settings.socket):
+        return Inventory()
+    link = None
+    if not settings.names and (link := await start_helper()) is None:
+        raise Unavailable("its unit meshd-docker-names does not answer")
+    with trio.fail_after(engine.ANSWER_S):
+        if link is None:
+            return await projects.read(settings.socket, question)
+        parts = await link.ask("compose", msgspec.json.encode(question).decode())
+    return msgspec.json.decode("".join(parts or ()), type=Inventory)
+
+
+def _has_docker(socket: str) -> bool:
+    """Return whether Docker is installed. A stopped one may have no socket, but still has its volumes."""
+    is_configured = socket != DockerSettings().socket  # the daemon's sandbox may hide that path
+    return is_configured or os.path.exists(socket) or bool(shutil.which("dockerd", os.F_OK, DOCKERD_PATH))
+
+
+def _attached(tables: Tables, found: Inventory) -> set[str]:
+    """Return the ids of the containers with a live endpoint. One rebuilt from the kernel has only its MAC."""
+    known = {
+        text_mac(tables.endpoints[id_].mac) if is_recovered(each) else each.owner.rpartition("/")[2]
+        for id_, each in tables.attachments.items()
+        if id_ in tables.endpoints and each.owner
+    }
+    return {id_ for id_, macs in found.endpoints.items() if known & {*macs, *macs.values()}}
+
+
+ROUTES = (Route("GET", "/v1/compose/{project}", _show_compose_project, query=(VOLUMES, HOSTS)),)

@@ -1,0 +1,79 @@
+"""GET /v1/compose/PROJECT on lab hosts with Docker and the helper program."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import Host, wait_for
+from meshd.config import COMPOSE_DIR
+from tests.support.dockers import lab_up
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+SOON_S = 60.0
+SHOP = """
+services:
+  db:
+    image: busybox
+    command: sleep 1000
+    healthcheck: {test: [CMD, "true"], interval: 1s}
+    volumes: ["db:/data", "./library:/library", "./settings:/settings:ro", ".:/source"]
+  job: {image: busybox, command: sh -c "exit 3", network_mode: host, volumes: [/scratch]}
+volumes: {db: {}}
+"""
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with lab_up(tmp_path_factory.mktemp("survey") / "lab", "--hosts", "2", "--docker") as made:
+        yield made
+
+
+def sh(host: Host, script: str) -> str:
+    done = host.run("sh", "-euc", script, timeout=180)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab, tmp_path: Path) -> None:
+    one, two = lab.hosts
+    (tmp_path / "compose.yaml").write_text(SHOP)
+    sh(two, f"cd {tmp_path}; docker-compose -p shop up -d; docker-compose -p shop run -T job true")
+    sh(two, "docker create --label com.docker.compose.project=shop busybox")
+    sh(two, f"""umask 022; mkdir -p {COMPOSE_DIR}; echo '["shop_db"]' >{COMPOSE_DIR}/shop.data.json""")
+    wait_for("db is healthy", SOON_S, lambda: "(healthy)" in sh(two, "docker ps"))
+
+    here, there = one.get("compose", "shop", volumes="shop_db,shop,other")["hosts"]
+    assert here == {"host": "host1", "error": "", "containers": [], "volumes": [], "data": []}
+    assert (there["error"], there["volumes"], there["data"]) == ("", ["shop_db"], ["shop_db"])
+    db, job = there["containers"]
+    assert db == {
+        "id": sh(two, "docker ps -q"),
+        "name": sh(two, "docker ps --format {{.Names}}"),
+        "service": "db",
+        "state": "running",
+        "health": "healthy",
+        "exit_code": 0,
+        "image": "busybox",
+        "networks": ["shop_default"],
+        "meshd": False,
+        "mounts": [
+            {"type": "volume", "source": "shop_db", "target": "/data"},
+            {"type": "bind", "source": "./library", "target": "/library"},
+            {"type": "bind", "source": ".", "target": "/source"},
+        ],
+    }
+    assert (job["state"], job["exit_code"], job["networks"]) == ("exited", 3, ["host"])
+    assert [len(each["source"]) for each in job["mounts"]] == [64]
+
+    sh(
+        two,
+        f"meshctl network create blue; meshctl docker create blue; docker network connect blue {db['id']}",
+    )
+    (there,) = one.get("compose", "shop", hosts="host2")["hosts"]
+    assert [each["meshd"] for each in there["containers"]] == [True, False]
+
+    two.stop()
+    assert [each["error"] for each in one.get("compose", "shop")["hosts"]] == ["", "it is unreachable"]
