@@ -1,36 +1,24 @@
 """``meshctl docker``: creates and removes the Docker networks that stand for the cluster's networks."""
 
-import contextlib
-import json
-import re
-import shlex
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 
-from meshctl import batch
+from meshctl import batch, dockercli
 from meshctl.client import Client
-from meshctl.errors import Failed, NotFound, WrongUsage
+from meshctl.errors import Failed, WrongUsage
 from meshctl.group import Group, exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
-from meshctl.setup import dockerdns, dockernetworks
-from meshctl.table import printable
+from meshctl.setup import dockerdns
 
-BUILT_IN = ("bridge", "none", "host")
-"""The names of Docker's built-in networks. meshd has its own ``bridge``, and reserves the other two."""
 CREATED_BY_DOCKER = "com.docker.network.id"
 """The label that marks a cluster network as created by `docker network create`.
 
 Such a network is removed together with the last Docker network that uses it.
 """
-IPV6_ONLY_API = (1, 48)
-"""The first version of Docker's API that can create a network without IPv4. Docker 28 introduced it."""
-UNREACHABLE = ("Cannot connect to the Docker daemon", "failed to connect to the docker API")
-"""How the docker client reports that no engine answers: up to version 28, and from version 29."""
 
 host_option = click.option(
     "--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host."
@@ -62,14 +50,14 @@ def create(
     if name is not None and len(networks) != 1:
         raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
     client = ctx.obj.client
-    names = _missing_networks(client, _docker_networks(host)) if every else networks
+    names = _missing_networks(client, dockercli.meshd_networks(host)) if every else networks
     if not names:
         note("Docker already has all networks")
-    _check_dns(client)
+    dockercli.check_dns(client)
     batch.for_each(
         ctx,
         names,
-        lambda network: _create(client.get("networks", network), host, name),
+        lambda network: dockercli.create_network(client.get("networks", network), host, name),
         lambda made: [made["id"] if len(networks) == 1 else f"{made['name']} {made['id']}"],
         as_list=len(networks) != 1,
     )
@@ -88,13 +76,13 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
     lacks the network.
     """
     exactly_one("docker rm", "argument", {"NETWORK": networks, "--all": every})
-    present = _docker_networks(host)
+    present = dockercli.meshd_networks(host)
 
     def remove(name: str) -> dict[str, Any]:
         matching = [each for each in present if each["Name"] == name]
         matching = matching or [each for each in present if each["Options"]["network"] == name]
         for each in matching:
-            _remove(each, host)
+            dockercli.remove_network(each, host)
             present.remove(each)
         if not matching:
             note(f"Docker has no network for {name}: nothing was removed")
@@ -112,7 +100,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
     This removes the Docker networks whose cluster network was removed or replaced, unless a container uses
     them, and then does `create --all`. With the setting [docker] sync_networks, meshd runs it for you.
     """
-    client, present = ctx.obj.client, _docker_networks(host)
+    client, present = ctx.obj.client, dockercli.meshd_networks(host)
     done: dict[str, list[str]] = {"removed": [], "created": []}
     status = 0
 
@@ -125,10 +113,15 @@ def sync(ctx: click.Context, host: str | None) -> None:
             status = report(Failed(f"{name} was not {verb}: {error.what}", error.hint))
 
     for each in present:
-        if _is_obsolete(client, each):
-            attempt("removed", each["Name"], _remove, each, host)
+        if dockercli.is_obsolete(client, each):
+            attempt("removed", each["Name"], dockercli.remove_network, each, host)
     for name in _missing_networks(client, [each for each in present if each["Name"] not in done["removed"]]):
-        attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
+        attempt(
+            "created",
+            name,
+            lambda name: dockercli.create_network(client.get("networks", name), host, None),
+            name,
+        )
     ctx.obj.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
     ctx.exit(status)
 
@@ -161,70 +154,6 @@ def dns(ctx: click.Context, path: Path | None) -> None:
     )
 
 
-def _check_dns(client: Client) -> None:
-    """Print a note if Docker's containers may not resolve the cluster's names."""
-    with contextlib.suppress(Failed):  # an earlier daemon lacks the route
-        found = client.get("docker", "dns")
-        if found.get("problem"):
-            note(found["problem"])
-        elif found.get("helper") is False:
-            note(
-                "meshd cannot reach the unit meshd-docker-names, so containers may not resolve the cluster's "
-                "names; start meshd-docker-names.socket, or on a host without systemd run: meshctl docker dns"
-            )
-
-
-def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:
-    """Create the Docker network for a cluster's network, unless it exists. Raises Failed."""
-    command = command_line(found, host, name)
-    done = _run(command)
-    network_id = done.stdout.strip()
-    if done.returncode and "already exists" in done.stderr:
-        network_id = _existing_network_id(host, command[-1], found)
-        note(f"Docker already has network {found['name']}, as {command[-1]}")
-    elif done.returncode:
-        if "--ipv4=false" in command:
-            _check_ipv6_only(found["name"], host)
-        raise _docker_error(done)
-    return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
-
-
-def _check_ipv6_only(network: str, host: str | None) -> None:
-    """Raise Failed if the Docker client or engine is too old to create an IPv6-only network."""
-    fields = "{{.Client.APIVersion}} {{.Client.Version}} {{.Server.Version}}"
-    # The client reports the newest API version that both sides support.
-    found = re.match(r"(\d+)\.(\d+) (\S+) (\S+)", _docker(host, "version", "--format", fields))
-    if found and (int(found[1]), int(found[2])) < IPV6_ONLY_API:
-        raise Failed(
-            f"network {network} has only IPv6, which needs Docker 28 or later, but the client is {found[3]} "
-            f"and the engine is {found[4]}; nothing was created",
-            "upgrade Docker, or use a network that also has an IPv4 subnet",
-        )
-
-
-def _remove(network: dict[str, Any], host: str | None) -> None:
-    """Remove a Docker network. Raises Failed if any container uses it."""
-    name = network["Name"]
-    # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
-    filters = [f"--filter=network={each}" for each in (name, network["Id"])]
-    if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
-        disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
-        raise Failed(
-            f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
-            f"remove them, or disconnect each one: {disconnect}",
-        )
-    done = _run(dockernetworks.with_driver(_argv(host, "network", "rm", network["Id"])))
-    if done.returncode:
-        raise _docker_error(done)
-
-
-def _docker_networks(host: str | None) -> list[dict[str, Any]]:
-    """Return the `docker network inspect` output for the Docker networks that refer to a meshd network."""
-    ids = _docker(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
-    found = json.loads(_docker(host, "network", "inspect", *ids)) if ids else []
-    return [each for each in found if "network" in (each.get("Options") or {})]
-
-
 def _missing_networks(client: Client, present: list[dict[str, Any]]) -> list[str]:
     """Return the names of the cluster's networks that need a Docker network and have none in ``present``."""
     known = {each["Options"]["network"] for each in present}
@@ -232,118 +161,7 @@ def _missing_networks(client: Client, present: list[dict[str, Any]]) -> list[str
         each["name"]
         for each in client.get("networks")
         if each["state"] == "up"
-        and each["name"] not in BUILT_IN
+        and each["name"] not in dockercli.BUILT_IN
         and not {each["name"], each["id"]} & known
         and CREATED_BY_DOCKER not in client.get("networks", each["id"])["labels"]
     ]
-
-
-def _is_obsolete(client: Client, network: dict[str, Any]) -> bool:
-    """Return whether a Docker network's meshd network was removed, or now has other subnets or gateways."""
-    try:
-        found = client.get("networks", network["Options"]["network"])
-    except Failed as error:
-        return isinstance(error, NotFound)
-    gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
-    return any(
-        pool["Subnet"] not in gateways or pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]])
-        for pool in network["IPAM"].get("Config") or []
-        if network["IPAM"]["Driver"] != "null"
-    )
-
-
-def _argv(host: str | None, *args: str) -> list[str]:
-    """Return a docker command for the engine at ``host``, or for the default engine."""
-    return ["docker", *(["--host", host] if host else []), *args]
-
-
-def _docker(host: str | None, *args: str) -> str:
-    """Run docker and return its output. Raises Failed."""
-    done = _run(_argv(host, *args))
-    if done.returncode:
-        raise _docker_error(done)
-    return done.stdout
-
-
-def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        raise Failed(
-            "docker is not installed here", f"on a host that has Docker, run: {shlex.join(command)}"
-        ) from None
-
-
-def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> str:
-    """Return the id of the Docker network ``name``.
-
-    Raises Failed if its settings differ from those of the cluster's network ``found``.
-    """
-    done = _run(_argv(host, "network", "inspect", name))
-    try:
-        (present,) = json.loads(done.stdout)
-        options = present.get("Options") or {}
-        compared = {
-            "driver": (present["Driver"].partition(":")[0], "meshd"),
-            "network": (options.get("network"), found["name"]),
-            "internal": (present["Internal"], found["internal"]),
-        }
-        subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
-    except (ValueError, KeyError, TypeError, AttributeError):
-        raise _docker_error(done, "docker network inspect returned nothing") from None
-    differing = [
-        f"{key} is {printable(actual)}, not {printable(wanted)}"
-        for key, (actual, wanted) in compared.items()
-        if actual != wanted
-    ]
-    strange = [subnet for subnet in subnets if subnet not in found["subnets"]]
-    differing += [f"{subnet} is not a subnet of {found['name']}" for subnet in strange]
-    if differing:
-        raise Failed(
-            f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
-            f"{shlex.join(_argv(host, 'network', 'rm', name))}, or choose another name with --name",
-        )
-    return str(present["Id"])
-
-
-def command_line(found: dict[str, Any], host: str | None, name: str | None) -> list[str]:
-    """Build the ``docker network create`` command for a network, given its API representation.
-
-    Raises Failed if the name is that of one of Docker's built-in networks.
-    """
-    network = str(found["name"])
-    if network in ("none", "host"):
-        what = f"network {network} cannot be created in Docker, which has a built-in network of that name"
-        raise Failed(what, f"docker run --network {network}")
-    if (name or network) in BUILT_IN:
-        what = f"Docker has a built-in network named {name or network}; nothing was created"
-        raise Failed(what, f"choose another name for it in Docker: --name {shlex.quote(f'meshd-{network}')}")
-    option = f"network={network}"
-    command = _argv(host, "network", "create")
-    command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
-    for cidr, gateway in zip(found["subnets"], found["gateways"], strict=True):
-        command += ["--subnet", cidr, "--gateway", gateway]
-    if any(":" in cidr for cidr in found["subnets"]):
-        command.append("--ipv6")
-        if all(":" in cidr for cidr in found["subnets"]):
-            command.append("--ipv4=false")
-    if found["internal"]:
-        command.append("--internal")
-    return [*command, name or network]
-
-
-def _docker_error(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
-    """Build an error from docker's stderr, falling back to ``otherwise`` and then to the exit status."""
-    words, hint = done.stderr, ""
-    if "plugin" in words and "not found" in words:
-        hint = (
-            "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
-            "see meshctl status; rootless Docker is not supported"
-        )
-    elif any(phrase in words for phrase in UNREACHABLE):
-        hint = "start Docker, or specify its socket: --host unix:///run/docker.sock"
-    text = " ".join(words.split())
-    for prefix in ("Error response from daemon:", "remote:"):
-        text = text.removeprefix(prefix).strip()
-    what = text[:1].lower() + text[1:] or otherwise or f"docker exited with status {done.returncode}"
-    return Failed(what, hint)

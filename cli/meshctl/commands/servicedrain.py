@@ -48,7 +48,7 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
     for name in names:
         if not local[name]:  # not an error, so that a script can replace a container that has crashed
             note(f"service {name} has no backend on this host")
-    drained = _set_draining(client, [*backends], "drain")
+    drained = set_draining(client, [*backends], "drain")
     with progress("waiting for connections to end"):
         if any(service.get("https") for service in affected):
             time.sleep(FEED_DELAY_S)
@@ -67,7 +67,7 @@ def undrain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -
     """
     client, deadline = invocation.client, time.monotonic() + timeout
     backends = _by_id(_local_backends(client, names))
-    _set_draining(client, [id_ for id_, each in backends.items() if each["state"] == "draining"], "undrain")
+    set_draining(client, [id_ for id_, each in backends.items() if each["state"] == "draining"], "undrain")
     with progress("waiting for the backends to become ready"):
         while problems := _problems(local := _local_backends(client, names)):
             if time.monotonic() >= deadline:
@@ -103,7 +103,7 @@ def _check_others_are_ready(service: Record, leaving: dict[str, Record]) -> None
         )
 
 
-def _set_draining(client: Client, ids: list[str], action: str) -> list[Record]:
+def set_draining(client: Client, ids: list[str], action: str) -> list[Record]:
     """Drain or undrain endpoints. Return the responses for those that still exist."""
     changed = []
     for id_ in ids:

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from meshctl.client import Client
-from meshctl.commands.docker import command_line
+from meshctl.dockercli import command_line
 from meshctl.errors import Failed
 from meshctl.main import cli
 

@@ -1,0 +1,196 @@
+"""Runs the docker command, and manages the Docker networks that stand for the cluster's networks."""
+
+import contextlib
+import json
+import re
+import shlex
+import subprocess
+from typing import Any
+
+from meshctl.client import Client
+from meshctl.errors import Failed, NotFound
+from meshctl.report import note
+from meshctl.setup import dockernetworks
+from meshctl.table import printable
+
+BUILT_IN = ("bridge", "none", "host")
+"""The names of Docker's built-in networks. meshd has its own ``bridge``, and reserves the other two."""
+IPV6_ONLY_API = (1, 48)
+"""The first version of Docker's API that can create a network without IPv4. Docker 28 introduced it."""
+UNREACHABLE = ("Cannot connect to the Docker daemon", "failed to connect to the docker API")
+"""How the docker client reports that no engine answers: up to version 28, and from version 29."""
+
+
+def check_dns(client: Client) -> None:
+    """Print a note if Docker's containers may not resolve the cluster's names."""
+    with contextlib.suppress(Failed):  # an earlier daemon lacks the route
+        found = client.get("docker", "dns")
+        if found.get("problem"):
+            note(found["problem"])
+        elif found.get("helper") is False:
+            note(
+                "meshd cannot reach the unit meshd-docker-names, so containers may not resolve the cluster's "
+                "names; start meshd-docker-names.socket, or on a host without systemd run: meshctl docker dns"
+            )
+
+
+def create_network(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:
+    """Create the Docker network for a cluster's network, unless it exists. Raises Failed."""
+    command = command_line(found, host, name)
+    done = run(command)
+    network_id = done.stdout.strip()
+    if done.returncode and "already exists" in done.stderr:
+        network_id = _existing_network_id(host, command[-1], found)
+        note(f"Docker already has network {found['name']}, as {command[-1]}")
+    elif done.returncode:
+        if "--ipv4=false" in command:
+            _check_ipv6_only(found["name"], host)
+        raise _docker_error(done)
+    return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
+
+
+def _check_ipv6_only(network: str, host: str | None) -> None:
+    """Raise Failed if the Docker client or engine is too old to create an IPv6-only network."""
+    fields = "{{.Client.APIVersion}} {{.Client.Version}} {{.Server.Version}}"
+    # The client reports the newest API version that both sides support.
+    found = re.match(r"(\d+)\.(\d+) (\S+) (\S+)", output(host, "version", "--format", fields))
+    if found and (int(found[1]), int(found[2])) < IPV6_ONLY_API:
+        raise Failed(
+            f"network {network} has only IPv6, which needs Docker 28 or later, but the client is {found[3]} "
+            f"and the engine is {found[4]}; nothing was created",
+            "upgrade Docker, or use a network that also has an IPv4 subnet",
+        )
+
+
+def remove_network(network: dict[str, Any], host: str | None) -> None:
+    """Remove a Docker network. Raises Failed if any container uses it."""
+    name = network["Name"]
+    # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
+    filters = [f"--filter=network={each}" for each in (name, network["Id"])]
+    if users := output(host, "ps", "--all", "--format={{.Names}}", *filters).split():
+        disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
+        raise Failed(
+            f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
+            f"remove them, or disconnect each one: {disconnect}",
+        )
+    done = run(dockernetworks.with_driver(_argv(host, "network", "rm", network["Id"])))
+    if done.returncode:
+        raise _docker_error(done)
+
+
+def meshd_networks(host: str | None) -> list[dict[str, Any]]:
+    """Return the `docker network inspect` output for the Docker networks that refer to a meshd network."""
+    ids = output(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
+    found = json.loads(output(host, "network", "inspect", *ids)) if ids else []
+    return [each for each in found if "network" in (each.get("Options") or {})]
+
+
+def is_obsolete(client: Client, network: dict[str, Any]) -> bool:
+    """Return whether a Docker network's meshd network was removed, or now has other subnets or gateways."""
+    try:
+        found = client.get("networks", network["Options"]["network"])
+    except Failed as error:
+        return isinstance(error, NotFound)
+    gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
+    return any(
+        pool["Subnet"] not in gateways or pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]])
+        for pool in network["IPAM"].get("Config") or []
+        if network["IPAM"]["Driver"] != "null"
+    )
+
+
+def _argv(host: str | None, *args: str) -> list[str]:
+    """Return a docker command for the engine at ``host``, or for the default engine."""
+    return ["docker", *(["--host", host] if host else []), *args]
+
+
+def output(host: str | None, *args: str) -> str:
+    """Run docker and return its output. Raises Failed."""
+    done = run(_argv(host, *args))
+    if done.returncode:
+        raise _docker_error(done)
+    return done.stdout
+
+
+def run(command: list[str]) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        raise Failed(
+            "docker is not installed here", f"on a host that has Docker, run: {shlex.join(command)}"
+        ) from None
+
+
+def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> str:
+    """Return the id of the Docker network ``name``.
+
+    Raises Failed if its settings differ from those of the cluster's network ``found``.
+    """
+    done = run(_argv(host, "network", "inspect", name))
+    try:
+        (present,) = json.loads(done.stdout)
+        options = present.get("Options") or {}
+        compared = {
+            "driver": (present["Driver"].partition(":")[0], "meshd"),
+            "network": (options.get("network"), found["name"]),
+            "internal": (present["Internal"], found["internal"]),
+        }
+        subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
+    except (ValueError, KeyError, TypeError, AttributeError):
+        raise _docker_error(done, "docker network inspect returned nothing") from None
+    differing = [
+        f"{key} is {printable(actual)}, not {printable(wanted)}"
+        for key, (actual, wanted) in compared.items()
+        if actual != wanted
+    ]
+    strange = [subnet for subnet in subnets if subnet not in found["subnets"]]
+    differing += [f"{subnet} is not a subnet of {found['name']}" for subnet in strange]
+    if differing:
+        raise Failed(
+            f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
+            f"{shlex.join(_argv(host, 'network', 'rm', name))}, or choose another name with --name",
+        )
+    return str(present["Id"])
+
+
+def command_line(found: dict[str, Any], host: str | None, name: str | None) -> list[str]:
+    """Build the ``docker network create`` command for a network, given its API representation.
+
+    Raises Failed if the name is that of one of Docker's built-in networks.
+    """
+    network = str(found["name"])
+    if network in ("none", "host"):
+        what = f"network {network} cannot be created in Docker, which has a built-in network of that name"
+        raise Failed(what, f"docker run --network {network}")
+    if (name or network) in BUILT_IN:
+        what = f"Docker has a built-in network named {name or network}; nothing was created"
+        raise Failed(what, f"choose another name for it in Docker: --name {shlex.quote(f'meshd-{network}')}")
+    option = f"network={network}"
+    command = _argv(host, "network", "create")
+    command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
+    for cidr, gateway in zip(found["subnets"], found["gateways"], strict=True):
+        command += ["--subnet", cidr, "--gateway", gateway]
+    if any(":" in cidr for cidr in found["subnets"]):
+        command.append("--ipv6")
+        if all(":" in cidr for cidr in found["subnets"]):
+            command.append("--ipv4=false")
+    if found["internal"]:
+        command.append("--internal")
+    return [*command, name or network]
+
+
+def _docker_error(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
+    """Build an error from docker's stderr, falling back to ``otherwise`` and then to the exit status."""
+    words, hint = done.stderr, ""
+    if "plugin" in words and "not found" in words:
+        hint = (
+            "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
+            "see meshctl status; rootless Docker is not supported"
+        )
+    elif any(phrase in words for phrase in UNREACHABLE):
+        hint = "start Docker, or specify its socket: --host unix:///run/docker.sock"
+    text = " ".join(words.split())
+    for prefix in ("Error response from daemon:", "remote:"):
+        text = text.removeprefix(prefix).strip()
+    what = text[:1].lower() + text[1:] or otherwise or f"docker exited with status {done.returncode}"
+    return Failed(what, hint)
