@@ -62,12 +62,17 @@ def _check_ipv6_only(network: str, host: str | None) -> None:
         )
 
 
+def users_of(network: dict[str, Any], host: str | None) -> list[str]:
+    """Return the names of the containers on a Docker network, including stopped ones."""
+    # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
+    filters = [f"--filter=network={network[key]}" for key in ("Name", "Id")]
+    return output(host, "ps", "--all", "--format={{.Names}}", *filters).split()
+
+
 def remove_network(network: dict[str, Any], host: str | None) -> None:
     """Remove a Docker network. Raises Failed if any container uses it."""
     name = network["Name"]
-    # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
-    filters = [f"--filter=network={each}" for each in (name, network["Id"])]
-    if users := output(host, "ps", "--all", "--format={{.Names}}", *filters).split():
+    if users := users_of(network, host):
         disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
         raise Failed(
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
@@ -113,6 +118,7 @@ def output(host: str | None, *args: str) -> str:
 
 
 def run(command: list[str]) -> subprocess.CompletedProcess[str]:
+    """Run a docker command, and capture its output. Raises Failed if docker is not installed."""
     try:
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except FileNotFoundError:

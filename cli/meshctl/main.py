@@ -42,6 +42,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "detach": ("commands.attach", "Detach a network namespace from a network."),
     "run": ("commands.run", "Run a command in a new namespace attached to a network."),
     "docker": ("commands.docker", "Make the cluster's networks available to Docker."),
+    "compose": ("compose.commands", "Run a Docker Compose project across hosts."),
     "endpoint": ("commands.endpoint", "List and inspect endpoints (containers' interfaces)."),
     "client": ("commands.client", "Let laptops and phones join a network with WireGuard."),
     "service": ("commands.service", "Create, list, inspect, update and remove load-balanced services."),

@@ -56,7 +56,16 @@ async def _routes() -> Sequence[Route]:
 class ServicesFeature(Feature):
     """Balances connections to a service over its ready backends."""
 
-    routes = (Deferred(("/v1/services",), _routes), *backend_routes.ROUTES)
+    routes = (
+        Deferred(
+            (
+                "/v1/services",
+                "/v1/service-labels",
+            ),
+            _routes,
+        ),
+        *backend_routes.ROUTES,
+    )
     editable: ClassVar = {
         Kind.SERVICE: Editable(
             lambda service, network: f"service {network}/{service.name}",

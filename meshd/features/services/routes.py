@@ -20,6 +20,7 @@ from meshd.system.http.route import Call, CreateResult, Query, Route
 
 SHOWN_AT_ONCE = 200  # services described before yielding to the event loop
 NETWORK = Query("network", "List only the services of this network.")
+LABEL = Query("label", "The value of the label.")
 
 
 class BackendShape(msgspec.Struct, frozen=True):
@@ -38,7 +39,7 @@ class ServiceShape(msgspec.Struct, frozen=True):
     """A service and its backends.
 
     If a container's label created the service, `label` is the label that was last applied. `follows_label` is
-    true unless the service was changed by hand since.
+    true unless the service was changed by hand since. `project` is that container's Compose project.
     """
 
     name: str
@@ -59,6 +60,7 @@ class ServiceShape(msgspec.Struct, frozen=True):
     created: float
     backends: list[BackendShape]
     warnings: list[str]
+    project: str
 
 
 class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +68,12 @@ class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
 
     removed: bool
     warnings: list[str] = []
+
+
+class ServiceLabel(msgspec.Struct, frozen=True):
+    """A valid service label, in its normal form."""
+
+    label: str
 
 
 def show(
@@ -106,6 +114,7 @@ def show(
             for ip in lanspec.packed(service.lan_addresses)
         ],
         label=service.label,
+        project=service.owner.partition("/")[0],
         follows_label=labelspec.follows_label(service),
         created=service.created_ms / 1000,
         backends=sorted(backends, key=lambda backend: (backend.endpoint, backend.host)),
@@ -158,10 +167,17 @@ async def _remove_service(ctx: ServiceContext, declarations: Declarations, call:
     return ServiceRemoved(removed=True, warnings=[warning])
 
 
+async def _check_label(call: Call) -> ServiceLabel:
+    """Validate a label meshd.service for a Compose service. If it is invalid, the status is 400."""
+    declared = labelspec.parse(call.request.query.get("label", ""), call.path_value)
+    return ServiceLabel(labelspec.text(declared.name, declared.settings))
+
+
 ROUTES = (
     Route("GET", "/v1/services", _list_services, query=(NETWORK,)),
     Route("POST", "/v1/services", _create_service, "service-create"),
     Route("GET", "/v1/services/{service}", _get_service),
     Route("PATCH", "/v1/services/{service}", _update_service, "service-update"),
     Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove"),
+    Route("GET", "/v1/service-labels/{service}", _check_label, query=(LABEL,)),
 )

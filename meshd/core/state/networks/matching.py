@@ -41,6 +41,8 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
         "vni": (network.vni, request.vni or network.vni),
         "opt": (_list(user_options(network)), _list(request.options)),
     }
+    if request.ipv4:
+        pairs["ipv4"] = any(":" not in subnet.cidr for subnet in network.subnets), True
     if network.driver in LAN_DRIVERS:
         pairs["parent"] = parent_of(network), request.parent
         pairs["mode"] = mode_of(network), request.mode or MODES[network.driver][0]

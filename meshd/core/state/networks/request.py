@@ -118,6 +118,7 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     broadcast: bool = False
     parent: str | None = None
     mode: str | None = None
+    ipv4: bool = False  # add an IPv4 subnet from the pools if only IPv6 subnets are given
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "options", normalise_switches(self.options))
@@ -229,8 +230,8 @@ def _prefixes(
     else:
         check_free(prefixes, taken_prefixes(networks, concerned))
     taken = taken_prefixes(networks, hosts.values())
-    if not prefixes:
-        prefixes = [default_v4(network_id, request.driver, pools.v4, taken)]
+    if not prefixes or (request.ipv4 and all(prefix.version == 6 for prefix in prefixes)):
+        prefixes.insert(0, default_v4(network_id, request.driver, pools.v4, taken))
     if request.ipv6 and all(prefix.version == 4 for prefix in prefixes):
         prefixes.append(default_v6(network_id, request.driver, pools.v6, secret, taken))
     return prefixes

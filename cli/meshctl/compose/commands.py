@@ -1,0 +1,185 @@
+"""``meshctl compose up``, ``ps`` and ``down``."""
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import click
+
+from meshctl import dockercli
+from meshctl.compose import override, placement, plan, survey, teardown, waiting
+from meshctl.compose.balance import Balanced
+from meshctl.compose.placement import listed
+from meshctl.compose.project import Compose
+from meshctl.compose.rollout import Rollout
+from meshctl.errors import Failed
+from meshctl.group import Group, combine_options, repeatable
+from meshctl.listing import Column, Listing, Record
+from meshctl.output import Invocation
+from meshctl.params import DURATION, WORD
+from meshctl.report import note, warn
+
+CONTAINERS = Listing(
+    Column("SERVICE", "service"),
+    Column("HOST", "host"),
+    Column("NAME", "name", cut=True),
+    Column("IMAGE", "image", cut=True),
+    Column("STATE", survey.state_of),
+)
+NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
+FILE = click.Path(exists=True, dir_okay=False)
+
+project_options = combine_options(
+    repeatable("-f", "--file", "files", type=FILE, text="Compose file, as in docker compose."),
+    click.option(
+        "-p", "--project-name", type=WORD, metavar="NAME", help="Project name, as in docker compose."
+    ),
+    repeatable("--env-file", "env_files", type=FILE, text="File with variables, as in docker compose."),
+    repeatable("--profile", "profiles", type=WORD, metavar="NAME", text="Enable a Compose profile."),
+)
+
+
+@click.group(cls=Group)
+@project_options
+def compose(**_: Any) -> None:
+    """Run a Docker Compose project across hosts.
+
+    Run these commands in the project's folder. Its placement.toml says which host runs which service: see
+    docs/start/compose.md. The options below may also follow the command. All but --profile are remembered
+    from `up` until `down`.
+    """
+
+
+@compose.command()
+@project_options
+@click.option("--dry-run", is_flag=True, help="Check the placement and print the plan, but change nothing.")
+@click.option(
+    "--timeout", type=DURATION, default="5m", show_default=True, help="How long to wait for each dependency."
+)
+@repeatable(
+    "--copied",
+    type=WORD,
+    metavar="VOLUME",
+    text="Confirm that a volume or folder was copied to its new host.",
+)
+@repeatable("--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged.")
+@click.option("--build", is_flag=True, help="Build this host's images even if they exist.")
+@click.option("--no-drain", is_flag=True, help="Replace replicas at once, even if requests are lost.")
+@click.option(
+    "-d", "--detach", is_flag=True, expose_value=False, help="Run in the background, as is always done."
+)
+@click.pass_context
+def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> None:
+    """Start or update this host's part of the project.
+
+    Run this on each host, in any order. A service waits for its dependencies on other hosts. A project that
+    already runs on this host is taken over with its volumes. A placement that would split data, or move a
+    service away from it, is refused before anything changes.
+    """
+    client, me = ctx.obj.client, _host_name(ctx.obj, changing=not dry_run)
+    command, options = _locate(ctx)
+    placed = placement.read(command.folder / placement.FILE, me)
+    project = command.read()
+    placement.check_names("--recreate", "service", flags["recreate"], project.services)
+    made = plan.make(client, me, project, placed, flags["copied"])
+    if dry_run:
+        steps = [*_steps(made, plan.balancing(client, made))]
+        ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
+        return
+    dockercli.check_dns(client)
+    rollout = Rollout(client, command, made, timeout, not flags["no_drain"], flags["recreate"])
+    rollout.run(options, build=flags["build"])
+    said = f"{project.name} on {me}: {listed(made.starting()) or 'no service is placed here'}"
+    ctx.obj.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
+
+
+@compose.command()
+@project_options
+@CONTAINERS.command
+def ps(invocation: Invocation, **_: Any) -> list[Record]:
+    """List the project's containers on all hosts.
+
+    A service is "missing" if the placement gives it a host on which it has no container.
+    """
+    me = _host_name(invocation, changing=False)
+    project = _locate(click.get_current_context())[0].read()
+    now = survey.take(invocation.client, project.name)
+    warn(*now.silent().values())
+    keys = ("service", "state", *NO_CONTAINER)
+    found = [
+        {"host": host} | {key: each[key] for key in keys}
+        for host in now.hosts
+        for each in now.containers(host)
+    ]
+    if (path := project.folder / placement.FILE).exists():
+        placed = placement.read(path, me)
+        for each in found:
+            if each["host"] not in placed.hosts(each["service"]):
+                note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
+        found += [
+            {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
+            | NO_CONTAINER
+            for name in filter(project.scale, project.enabled)
+            for host in placed.hosts(name)
+            if not now.containers(host, name)
+        ]
+    return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
+
+
+@compose.command()
+@project_options
+@click.pass_context
+def down(ctx: click.Context, /, **_: Any) -> None:
+    """Remove this host's part of the project. All volumes are kept.
+
+    The last host also removes the project's networks and load-balanced services from the cluster. After that,
+    `docker compose up` runs the whole project on one host again.
+    """
+    me = _host_name(ctx.obj, changing=True)
+    command = _locate(ctx)[0]
+    project = command.read()
+    removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
+    ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)
+
+
+def _host_name(invocation: Invocation, *, changing: bool) -> str:
+    name = str(invocation.client.get("status")["host"]["name"])
+    if changing and os.geteuid():
+        raise Failed("this command needs root; nothing was changed", "run it with sudo")
+    return name
+
+
+def _locate(ctx: click.Context) -> tuple[Compose, Record]:
+    """Find the project from the options before and after the command."""
+    before, after = (ctx.parent or ctx).params, ctx.params
+    files, env_files, profiles = (before[key] + after[key] for key in ("files", "env_files", "profiles"))
+    command, options = override.locate(files, after["project_name"] or before["project_name"], env_files)
+    return command._replace(profiles=profiles), options
+
+
+def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
+    """Describe a plan."""
+    project, hosts = made.project, made.placement.hosts
+    for network in made.networks.values():
+        settings = network.existing or network.request
+        details = [
+            *settings["subnets"],
+            *(f"automatic addresses from {each}" for each in settings["ip_range"]),
+        ]
+        details += [
+            key for key in ("ipv6", "internal", "encrypted") if (settings | settings["options"]).get(key)
+        ]
+        yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
+    if outdated := [each.name for each in made.networks.values() if each.outdated]:
+        yield f"recreate the containers with their volumes, to replace Docker's network {listed(outdated)}"
+    for each in made.leaving():
+        yield f"remove container {each['name']}, and keep its volumes"
+    for name in made.starting():
+        yield f"run {name}"
+        for other, how in project.dependencies(name).items():
+            if made.me not in hosts(other) and other in project.enabled:
+                yield f"  wait for {other} on {listed(hosts(other))} to {waiting.GOALS[how['condition']]}"
+        if name in balanced:
+            yield f"  balance over {listed(hosts(name))}: {balanced[name].label}"
+    for name in sorted(project.enabled.difference(made.local())):
+        yield f"leave {name} to {listed(hosts(name))}"

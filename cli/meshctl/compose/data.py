@@ -1,0 +1,136 @@
+"""Finds a project's volumes and folders, and the hosts that have their data. No I/O."""
+
+import posixpath
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import PurePath
+
+from meshctl.compose.placement import check_names
+from meshctl.compose.project import Project
+from meshctl.compose.survey import LIVE, Survey
+from meshctl.listing import Record
+
+# Paths that describe the host itself. A service that mounts one wants that of the host on which it runs.
+HOST_PATH = re.compile(
+    r"/|/dev|/(var/)?run|/var/log|/var/lib/docker(/containers)?|/etc/(localtime|timezone|machine-id|hosts)"
+    r"|/(proc|sys|dev/(?!shm)[^/]+|(usr/)?lib/modules|(var/)?run/(dbus|udev)|etc/ssl/certs)(/.*)?"
+    r"|.*/(docker|containerd)\.sock"
+)
+# Paths in a container at which a folder usually holds data, rather than code or configuration.
+DATA_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db|media|uploads?))(/[^.]*)?")
+NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
+ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+
+
+@dataclass
+class Store:
+    """A volume or a bind mount."""
+
+    name: str  # as the user knows it: "db", "./media", or SERVICE:PATH for an anonymous volume
+    source: str  # as a survey shows it: "shop_db" or "./media"
+    kind: str  # "volume", "folder" or "anonymous volume"
+    path: PurePath | None = None  # the host's folder, also for a volume that is bound to one
+    users: set[str] = field(default_factory=set)  # the services that mount it
+    written_at: set[str] = field(default_factory=set)  # its paths in the containers that may write to it
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+    def overlaps(self, other: "Store") -> bool:
+        """Return whether a file can be in both stores."""
+        if self.path and other.path:
+            return self.path.is_relative_to(other.path) or other.path.is_relative_to(self.path)
+        return self is other
+
+    def containers(self, survey: Survey, host: str) -> list[Record]:
+        """Return a host's containers that may have written to the store."""
+        started = (each for each in survey.containers(host) if each["state"] != "created")
+        return [each for each in started if self.source in _sources(each)]
+
+    def is_in_use(self, survey: Survey, host: str) -> bool:
+        """Return whether a container on the host may be writing to the store."""
+        return any(each["state"] in LIVE for each in self.containers(survey, host))
+
+    def exists(self, survey: Survey, host: str) -> bool:
+        """Return whether a host has the volume. Hosts do not report folders, which are assumed to exist."""
+        return self.kind != "volume" or self.source in survey.hosts[host]["volumes"]
+
+    def holders(self, survey: Survey) -> set[str]:
+        """Return the hosts that have the current data, as far as is known.
+
+        A move leaves an old copy behind. So a container counts for more than a host's note that it once had
+        one, and that note for more than a volume's existence.
+        """
+        present = {host for host in survey.hosts if self.exists(survey, host)}
+        return (
+            {host for host in survey.hosts if self.containers(survey, host)}
+            or {host for host in present if self.source in survey.hosts[host]["data"]}
+            or (present if self.kind == "volume" else set())
+        )
+
+
+def declared(project: Project) -> list[Store]:
+    """Return the named volumes and bind mounts of a project's services."""
+    found: dict[str, Store] = {}
+    for service, config in project.services.items():
+        for mount in config.get("volumes", ()):
+            if mount["type"] in ("bind", "volume") and mount.get("source"):
+                store = _store(project, mount)
+                store = found.setdefault(store.source, store)
+                store.users.add(service)
+                if not mount.get("read_only"):
+                    store.written_at.add(mount["target"])
+    return [*found.values()]
+
+
+def anonymous(project: Project, survey: Survey) -> list[Store]:
+    """Return the anonymous volumes of the existing containers. Most come from an image's VOLUME."""
+    sources = {source for host in survey.hosts for one in survey.containers(host) for source in _sources(one)}
+    parts = {source: source.partition(":") for source in sorted(sources)}
+    return [
+        Store(source, source, "anonymous volume", users={service}, written_at={target})
+        for source, (service, _, target) in parts.items()
+        if target and service in project.services
+    ]
+
+
+def is_everywhere(project: Project, store: Store) -> bool:
+    """Return whether a store is as good on one host as on another."""
+    options = project.volumes.get(store.name, {}).get("driver_opts", {})
+    return options.get("type") in NETWORK_FILE_SYSTEMS or bool(HOST_PATH.fullmatch(str(store.path)))
+
+
+def select(where: str, names: Iterable[str], stores: Collection[Store], project: Project) -> set[str]:
+    """Return the sources of the stores that the user names. Raises Failed."""
+    found = set()
+    for name in names:
+        path = PurePath(posixpath.normpath(project.folder / name))
+        matching = [each.source for each in stores if name in (each.name, each.source)]
+        matching = matching or [each.source for each in stores if each.path == path]
+        service, _, target = name.partition(":")
+        if not matching and not (target.startswith("/") and service in project.services):
+            check_names(where, "volume or folder", [name], [each.name for each in stores])
+        found.update(matching)
+    return found
+
+
+def _store(project: Project, mount: Record) -> Store:
+    source = mount["source"].replace("$$", "$")
+    if mount["type"] == "volume":
+        volume = project.volumes.get(source, {})
+        device = volume.get("driver_opts", {}).get("device", "")
+        return Store(
+            source, volume.get("name", source), "volume", PurePath(device) if "/" in device else None
+        )
+    path = PurePath(posixpath.normpath(source))
+    name = str(path)
+    if path.is_relative_to(project.folder):
+        name = "/".join((".", *path.relative_to(project.folder).parts))
+    return Store(name, name, "folder", path)
+
+
+def _sources(container: Record) -> Iterator[str]:
+    for mount in container["mounts"]:
+        is_anonymous = ANONYMOUS.fullmatch(mount["source"])
+        yield f"{container['service']}:{mount['target']}" if is_anonymous else mount["source"]

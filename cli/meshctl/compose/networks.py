@@ -1,0 +1,199 @@
+"""Turns a project's networks into cluster networks."""
+
+import contextlib
+from collections.abc import Iterable
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from typing import NamedTuple
+
+from meshctl import dockercli
+from meshctl.client import Client
+from meshctl.compose.placement import Placement, listed
+from meshctl.compose.project import Project, inspect
+from meshctl.errors import Failed, NotFound
+from meshctl.listing import Record
+from meshctl.report import warn
+
+PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
+HOSTS_LABEL = "meshd.compose.hosts"  # the hosts that have run the project, and so may have its data
+CONVERTED_DRIVERS = ("bridge", "overlay", "meshd")
+LAN_DRIVERS = ("macvlan", "ipvlan")
+BRIDGE = "com.docker.network.bridge."
+# Options of Docker's bridge that a cluster network fulfils anyway.
+FULFILLED = {f"{BRIDGE}enable_icc": "true", f"{BRIDGE}enable_ip_masquerade": "true"}
+AUTOMATIC_BITS = 12  # the host bits of an IPv4 subnet that the daemon chooses
+RECREATE = "a network's settings are fixed: run meshctl compose down on all hosts, and then up again"
+
+Prefix = IPv4Network | IPv6Network
+
+
+class Network(NamedTuple):
+    """A network of the project that spans hosts."""
+
+    name: str  # in Docker
+    request: Record  # the body of POST /v1/networks; only the name for an external network
+    existing: Record  # the cluster's network, or {} if it is missing
+    outdated: Record  # this host's Docker network of that name if it must be replaced, or else {}
+
+    def is_blocked(self) -> bool:
+        """Return whether the network's subnet is free only after the outdated network is removed."""
+        old = [
+            ip_network(each["Subnet"], False) for each in self.outdated.get("IPAM", {}).get("Config") or ()
+        ]
+        return any(ip_network(new).overlaps(each) for new in self.request.get("subnets", ()) for each in old)
+
+
+def find(client: Client, name: str) -> Record:
+    """Return the cluster network with exactly this name, or {}."""
+    with contextlib.suppress(NotFound):
+        found: Record = client.get("networks", name)
+        if found["name"] == name and name not in dockercli.BUILT_IN:
+            return found
+    return {}
+
+
+def plan(client: Client, project: Project, placement: Placement) -> dict[str, Network]:
+    """Return the project's cluster networks by key. Compose manages the others as usual. Raises Failed."""
+    found = {}
+    for key, config in project.networks.items():
+        name, present = config["name"], inspect("network", config["name"])
+        present = present if present.get("Name") == name else {}  # Docker also matches the start of an id
+        bound = (present.get("Options") or {}).get("network") if present.get("Driver") == "meshd" else None
+        fixed = _fixed_addresses(project, key)
+        if config.get("external") or "network" in config.get("driver_opts", {}):
+            request = {"name": config.get("driver_opts", {}).get("network") or bound or name}
+            existing = find(client, request["name"])
+            if not existing or existing["driver"] == "bridge" or (present and not bound):
+                continue
+            if placement.encrypted and "encrypted" not in existing["options"]:
+                raise Failed(
+                    f"the placement asks for encryption, which the external network {name} lacks; "
+                    "nothing was changed",
+                    "recreate that network with --encrypted, or remove the setting",
+                )
+            if exposed := _exposed(existing, fixed):
+                warn(
+                    f"network {name} may give {listed(exposed)} to another container: it needs an --ip-range"
+                )
+        elif config.get("driver", "bridge") in CONVERTED_DRIVERS:
+            try:
+                request = request_for(config, fixed, encrypted=placement.encrypted)
+            except ValueError as error:
+                hint = "change the network in an override file of your own"
+                raise Failed(f"network {key}: {error}; nothing was changed", hint) from None
+            request["labels"] |= {PROJECT_LABEL: project.name, HOSTS_LABEL: listed(placement.all_hosts())}
+            if existing := find(client, request["name"]):
+                _check_existing(existing, request, fixed)
+        else:
+            continue
+        is_current = bound == request["name"] and not dockercli.is_obsolete(client, present)
+        found[key] = Network(name, request, existing, {} if is_current else present)
+    return found
+
+
+def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Record:
+    """Translate a network of a Compose file. Raises ValueError if it cannot be a cluster network."""
+    options, ipam = dict(config.get("driver_opts", {})), config.get("ipam", {})
+    mtu = options.pop("com.docker.network.driver.mtu", None) or options.pop("mtu", None)
+    encrypted |= options.pop("encrypted", "false") not in ("false", "no")
+    if bridge := options.pop(f"{BRIDGE}name", None):
+        warn(f"meshd names its bridges itself, so firewall rules for the interface {bridge} will not match")
+    unknown = [key for key, value in options.items() if FULFILLED.get(key) != value]
+    if ipam.get("driver", "default") not in ("default", "meshd"):
+        unknown.append(f"the IPAM driver {ipam['driver']}")
+    if unknown:
+        raise ValueError(f"a cluster network does not support {listed(unknown)}")
+    families = {4: config.get("enable_ipv4", True), 6: config.get("enable_ipv6", False)}
+    pools = {ip_network(each.get("subnet", ""), False): each for each in ipam.get("config", ())}
+    pools = {subnet: pool for subnet, pool in pools.items() if families[subnet.version]}
+    if not families[4] and not pools:
+        raise ValueError("an IPv6-only network needs a subnet")
+    return {
+        "name": config["name"].lower(),
+        "subnets": [*map(str, pools)],
+        "gateways": [pool["gateway"] for pool in pools.values() if "gateway" in pool],
+        "ip_range": _ranges(pools, [each for each in fixed if families[ip_address(each).version]]),
+        "exclude": [each for pool in pools.values() for each in pool.get("aux_addresses", {}).values()],
+        "ipv4": families[4],
+        "ipv6": families[6],
+        "internal": config.get("internal", False),
+        "mtu": int(mtu) if mtu else None,
+        "options": {"encrypted": "yes"} if encrypted else {},
+        "labels": dict(config.get("labels", {})),
+    }
+
+
+def former_hosts(existing: Record) -> set[str]:
+    """Return the hosts on which a cluster network's project was ever placed."""
+    return {*existing.get("labels", {}).get(HOSTS_LABEL, "").split(", ")} - {""}
+
+
+def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:
+    """Create the cluster's network if it is missing, note the project's ``hosts`` in it, and return it."""
+    if not network.existing:
+        made: Record = client.post("networks", body=network.request)[1]
+        return made
+    existing = find(client, network.request["name"])
+    if not hosts <= former_hosts(existing):
+        labels = {HOSTS_LABEL: listed(hosts | former_hosts(existing))}
+        client.patch("networks", network.request["name"], body={"labels": labels})
+    return existing
+
+
+def _fixed_addresses(project: Project, key: str) -> list[str]:
+    attachments = (each.get("networks", {}).get(key) or {} for each in project.services.values())
+    return [each[name] for each in attachments for name in ("ipv4_address", "ipv6_address") if name in each]
+
+
+def _ranges(pools: dict[Prefix, Record], fixed: list[str]) -> list[str]:
+    """Choose ranges for automatic addresses that contain none of the ``fixed`` ones.
+
+    An endpoint's automatic addresses have the same offset in the IPv4 and the IPv6 subnet. So the range of
+    one family limits the other too, and avoids the offsets of both families' fixed addresses.
+    """
+    offsets = set()
+    for address in map(ip_address, fixed):
+        if (home := next((each for each in pools if address in each), None)) is None:
+            raise ValueError(f"the fixed address {address} is in none of its subnets")
+        offsets.add(int(address) - int(home[0]))
+    found = []
+    for subnet, pool in pools.items():
+        if "ip_range" in pool:
+            allowed = ip_network(pool["ip_range"], False)
+        elif not offsets or subnet.version > min(each.version for each in pools):
+            continue
+        elif subnet.version == 4:
+            allowed = subnet
+        else:
+            allowed = ip_network((subnet[0], max(subnet.prefixlen, 128 - AUTOMATIC_BITS)))
+        taken = [subnet[offset] for offset in offsets if offset < subnet.num_addresses]
+        blocks: list[Prefix] = [allowed]
+        while not (free := [block for block in blocks if not any(each in block for each in taken)]):
+            if blocks[0].num_addresses == 1:
+                raise ValueError(f"the fixed addresses leave no automatic one in {allowed}")
+            blocks = [half for block in blocks for half in block.subnets()]
+        found.append(str(free[-1]))
+    return found
+
+
+def _exposed(existing: Record, fixed: list[str]) -> list[str]:
+    """Return the fixed addresses that an existing network may assign automatically."""
+    automatic = [*map(ip_network, existing["ip_range"] or existing["subnets"])]
+    return [each for each in fixed if any(ip_address(each) in block for block in automatic)]
+
+
+def _check_existing(existing: Record, request: Record, fixed: list[str]) -> None:
+    equal = {
+        "driver": existing["driver"] == "overlay",
+        "subnets": {*request["subnets"]} <= {*existing["subnets"]},
+        "gateways": {*map(ip_address, request["gateways"])} <= {*map(ip_address, existing["gateways"])},
+        "aux_addresses": {*map(ip_address, request["exclude"])} <= {*map(ip_address, existing["exclude"])},
+        "IPv6": not request["ipv6"] or any(":" in each for each in existing["subnets"]),
+        "internal": request["internal"] == existing["internal"],
+        "MTU": request["mtu"] in (None, existing["mtu"]),
+        "encryption": request["options"].items() <= existing["options"].items(),
+        "the range for automatic addresses": not _exposed(existing, fixed),
+    }
+    if differing := [name for name, same in equal.items() if not same]:
+        what = f"the cluster's network {existing['name']} differs from the project's in {listed(differing)}"
+        rm = f"if the network is still there after that: meshctl network rm {existing['name']}"
+        raise Failed(f"{what}; nothing was changed", f"{RECREATE}\n{rm}")

@@ -1,0 +1,189 @@
+"""Writes the Compose files that limit a project to this host's part, and finds the user's own files.
+
+The host's part is an override file in STATE. A file in the project's folder, the loader, makes plain
+`docker compose` commands apply it. The loader is the same on all hosts, so copying the folder does no harm.
+"""
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from meshctl.compose import balance
+from meshctl.compose.plan import Plan
+from meshctl.compose.project import Compose
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import warn
+from meshctl.setup.files import put
+
+STATE = Path("/var/lib/meshd-compose")
+# The files that Compose looks for. It loads the first of each list that exists.
+BASES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+OVERRIDES = (
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+)
+MARK = "# Written by `meshctl compose up`, and removed by `meshctl compose down`. Do not edit it."
+OPTIONS = "# Options: "
+NAMES_MAX_CHARS = 238  # the most that fits into an endpoint's label
+SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
+# The name of a network that does not exist. Compose prints it when it refuses to start an unplaced service.
+UNPLACED = "run-meshctl-compose-up-to-place-new-services"
+
+
+def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> tuple[Compose, Record]:
+    """Return the command for the user's own files, and the options that select them. Raises Failed.
+
+    An option that is not given keeps the value that it had in the last `up`.
+    """
+    folder = Path(files[0]).parent.resolve() if files else Path.cwd()
+    options: Record = {}
+    for path in _loaders(folder):
+        with contextlib.suppress(ValueError, IndexError, TypeError):
+            options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
+    for key, paths in (("files", files), ("env_files", env_files)):
+        if paths:
+            options[key] = [
+                os.path.relpath(Path(one).parent.resolve() / Path(one).name, folder) for one in paths
+            ]
+    if name:
+        options["name"] = name
+    env_files = tuple(options.get("env_files", ()))
+    chosen = options.get("files") or _listed_files(folder, env_files) or _default_files(folder)
+    own = tuple(each for each in chosen if folder / each not in _loaders(folder))
+    if not own:
+        raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
+    return Compose(folder, own, options.get("name"), env_files), options
+
+
+def part_path(project: str) -> Path:
+    """Return the path of the override file with this host's part."""
+    return STATE / f"{project}.yaml"
+
+
+def part(plan: Plan, balanced: Mapping[str, balance.Balanced]) -> str:
+    """Return the override file with this host's part."""
+    lines = [MARK, "services:"]
+    for name in plan.project.services:
+        if name in plan.local():
+            lines += [
+                f"  {_json(name)}:",
+                *(f"    {each}" for each in _service(plan, name, balanced.get(name))),
+            ]
+        else:
+            lines.append(f"  {_json(name)}: !reset null")
+    lines.append("networks:" if plan.networks else "")
+    for key, network in plan.networks.items():
+        # A service that is added later belongs on the default host. It still uses the network's old key.
+        unplaced = network.name if plan.me == plan.placement.default else UNPLACED
+        lines.append(f"  {_json(key)}: !override {_json({'name': unplaced, 'external': True})}")
+        lines.append(f"  {_json(f'{key}-meshd')}: {_json({'name': network.name, 'external': True})}")
+    return "\n".join([*lines, ""])
+
+
+def install(compose: Compose, options: Record, project: str, text: str) -> None:
+    """Write this host's part and the loader. Warn if plain `docker compose` commands do not use them."""
+    # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
+    empty = STATE / ".empty.yaml"
+    save(empty, "services: {}\n")
+    save(part_path(project), text)
+    include: Record = {
+        "path": [str(empty), *compose.files, str(part_path(project))],
+        "project_directory": ".",
+    }
+    if compose.env_files:
+        include["env_file"] = compose.env_files
+    # The loader hides any other override file. So it discards the main file, and includes all files in order.
+    lines = [MARK, OPTIONS + json.dumps(options), *(f"{each}: !reset {{}}" for each in SECTIONS), "---"]
+    lines += [f"name: {_json(project)}"] if options else []
+    lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
+    loader = compose.folder / (OVERRIDES[0] if _default_files(compose.folder) else BASES[0])
+    if loader.exists() and loader not in _loaders(compose.folder):
+        advice = f"rename your {OVERRIDES[0]} to {OVERRIDES[1]}, and repeat this command"
+    else:
+        put(loader, "\n".join(lines).encode(), 0o644)
+        advice = f"if you set COMPOSE_FILE, add :{loader.name} to its end"
+    wanted = compose.with_file(part_path(project)).config()
+    with contextlib.suppress(Failed):
+        if compose._replace(files=(), name=None).config().get("services") == wanted.get("services"):
+            return
+    warn(f"a plain `docker compose up` does not know the placement here, so do not use it yet: {advice}")
+
+
+def uninstall(compose: Compose, project: str) -> None:
+    """Remove the files that ``install`` wrote."""
+    for path in (*_loaders(compose.folder), part_path(project)):
+        path.unlink(missing_ok=True)
+        if path.name in _listed_files(compose.folder, compose.env_files):  # Compose fails without it
+            path.write_text(f"{MARK}\nservices: {{}}\n")
+
+
+def save(path: Path, text: str) -> None:
+    """Write a file in STATE, where the daemon and all users of Docker can read it."""
+    STATE.mkdir(exist_ok=True)
+    STATE.chmod(0o755)
+    put(path, text.encode(), 0o644)
+
+
+def _service(plan: Plan, name: str, balanced: balance.Balanced | None) -> Iterator[str]:
+    project, config = plan.project, plan.project.services[name]
+    remote = project.services.keys() - plan.local()
+    labels = {balance.LABEL: balanced.label.replace("$", "$$")} if balanced else {}
+    if len(plan.placement.hosts(name)) > 1 and plan.networks_of(name) and config.get("volumes"):
+        labels["meshd.label.volumes"] = "per-host"  # the plan has checked them, so `status` need not warn
+    if any(
+        project.networks[key].get("external") for key in plan.networks.keys() & config.get("networks", ())
+    ):
+        # On a shared network, the name of a service that has yet to start must not lead to another project.
+        names = ":".join(sorted(project.enabled))
+        labels["meshd.label.compose.services"] = f"{names}:"[:NAMES_MAX_CHARS].rpartition(":")[0]
+    yield f"labels: {_json(labels)}"
+    if balanced:
+        yield f"ports: !override {_json(balanced.ports)}"
+    if awaited := sorted(remote.intersection(project.dependencies(name))):
+        yield f"depends_on: {{{', '.join(f'{_json(each)}: !reset null' for each in awaited)}}}"
+    if links := config.get("links"):
+        yield f"links: !override {_json([each for each in links if each.partition(':')[0] not in remote])}"
+    if plan.networks_of(name):
+        # A link's alias works only on one host, and a network alias on all.
+        linked = (link.partition(":") for each in project.services.values() for link in each.get("links", ()))
+        aliases = sorted({alias for target, _, alias in linked if target == name and alias})
+        attached = {}
+        for key, given in config["networks"].items():
+            settings = dict(given or {})
+            if aliases:
+                settings["aliases"] = [*dict.fromkeys([*settings.get("aliases", ()), *aliases])]
+            attached[f"{key}-meshd" if key in plan.networks else key] = settings
+        yield f"networks: !override {_json(attached)}"
+
+
+def _json(value: object) -> str:
+    """Write a value as JSON, which is also valid YAML."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _loaders(folder: Path) -> list[Path]:
+    paths = (folder / BASES[0], folder / OVERRIDES[0])
+    return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
+
+
+def _default_files(folder: Path) -> list[str]:
+    bases, overrides = (
+        [name for name in names if (folder / name).exists() and folder / name not in _loaders(folder)]
+        for names in (BASES, OVERRIDES)
+    )
+    return [bases[0], *overrides[:1]] if bases else []
+
+
+def _listed_files(folder: Path, env_files: tuple[str, ...]) -> list[str]:
+    """Return the files that COMPOSE_FILE lists, in the environment or in an env file."""
+    probe = (
+        '{"name": "probe", "x-files": ["${COMPOSE_FILE:-}", "${COMPOSE_PATH_SEPARATOR:-:}"], "services": {}}'
+    )
+    said = Compose(folder, ("-",), None, env_files).output("config", "--format=json", text=probe)
+    files, separator = json.loads(said)["x-files"]
+    return [each for each in files.split(separator) if each]

@@ -1,0 +1,132 @@
+"""Runs Docker Compose, and reads a project through `docker compose config`."""
+
+import functools
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from meshctl import dockercli
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import warn
+
+OLDEST = (2, 26)  # the oldest version of Compose that is tested with the generated files
+STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
+
+
+class Project(NamedTuple):
+    """A project in Compose's canonical form, with the services of all profiles."""
+
+    name: str
+    folder: Path
+    services: dict[str, Record]
+    networks: dict[str, Record]
+    volumes: dict[str, Record]
+    enabled: frozenset[str]  # the services that `docker compose up` would start
+
+    def dependencies(self, service: str) -> dict[str, Record]:
+        """Return a service's depends_on, which includes the dependencies that Compose infers."""
+        wanted = self.services[service].get("depends_on", {})
+        return {name: how for name, how in wanted.items() if name in self.services}
+
+    def is_job(self, service: str) -> bool:
+        """Return whether another service waits for this one to complete."""
+        conditions = (self.dependencies(each).get(service, {}).get("condition") for each in self.services)
+        return COMPLETED in conditions
+
+    def scale(self, service: str) -> int:
+        """Return the number of containers that a service has on each of its hosts."""
+        config = self.services[service]
+        return int(config.get("scale", config.get("deploy", {}).get("replicas", 1)))
+
+    def image(self, service: str) -> str:
+        """Return the name of a service's image."""
+        return str(self.services[service].get("image") or f"{self.name}-{service}")
+
+
+class Compose(NamedTuple):
+    """The `docker compose` command, with the options that select a project."""
+
+    folder: Path
+    files: tuple[str, ...] = ()  # relative to the folder, unless they are outside it
+    name: str | None = None
+    env_files: tuple[str, ...] = ()
+    profiles: tuple[str, ...] = ()
+
+    def with_file(self, path: Path) -> "Compose":
+        """Return this command with one more override file."""
+        return self._replace(files=(*self.files, str(path)))
+
+    def output(self, *args: str, text: str = "", errors: bool = False) -> str:
+        """Run a subcommand on the input ``text``, and return its output. Raises Failed.
+
+        With ``errors``, the result includes the standard error output.
+        """
+        done = subprocess.run(
+            self._argv(args), cwd=self.folder, input=text, capture_output=True, text=True, check=False
+        )
+        if done.returncode:
+            said = " ".join(line for line in done.stderr.splitlines() if "level=warning" not in line)
+            raise Failed(f"docker compose {args[0]} failed: {said}")
+        return done.stdout + done.stderr if errors else done.stdout
+
+    def run(self, *args: str) -> None:
+        """Run a subcommand, and let the user see its progress. Raises Failed."""
+        # Without input, Compose declines its own offer to recreate a volume whose settings have changed.
+        if subprocess.call(self._argv(args), cwd=self.folder, stdin=subprocess.DEVNULL, stdout=sys.stderr):
+            raise Failed(
+                f"docker compose {' '.join(args)} failed", "correct the error above, and repeat the command"
+            )
+
+    def config(self, *args: str) -> Record:
+        """Return the resolved model. Raises Failed."""
+        model: Record = json.loads(self.output("config", "--format=json", *args))
+        return model
+
+    def read(self) -> Project:
+        """Return the project. Raises Failed."""
+        enabled = whole = self.config()
+        try:  # profiles may exclude each other, so they need not be consistent
+            whole = self._replace(profiles=("*",)).config("--no-consistency")
+        except Failed as error:
+            warn(f"the services of inactive profiles cannot be placed: {error.what}")
+        services, networks, volumes = (whole.get(key) or {} for key in ("services", "networks", "volumes"))
+        return Project(
+            whole["name"], self.folder, services, networks, volumes, frozenset(enabled.get("services") or ())
+        )
+
+    def _argv(self, args: Iterable[str]) -> list[str]:
+        return [
+            *_program(),
+            *(f"--file={each}" for each in self.files),
+            *([f"--project-name={self.name}"] if self.name else []),
+            *(f"--env-file={each}" for each in self.env_files),
+            *(f"--profile={each}" for each in self.profiles),
+            *args,
+        ]
+
+
+def inspect(kind: str, name: str) -> Record:
+    """Return Docker's description of an image, network or container, or {} if there is none."""
+    done = dockercli.run(["docker", kind, "inspect", name])
+    return {} if done.returncode else json.loads(done.stdout)[0]
+
+
+@functools.cache
+def _program() -> list[str]:
+    found = "it is not installed"
+    for program in (["docker", "compose"], ["docker-compose"]):
+        if shutil.which(program[0]) and not (done := dockercli.run([*program, "version"])).returncode:
+            version = re.search(r"(\d+)\.(\d+)", done.stdout)
+            if version is None or (int(version[1]), int(version[2])) >= OLDEST:  # some builds have no number
+                return program
+            found = f"this host has {version[0]}"
+    raise Failed(
+        f"Docker Compose {OLDEST[0]}.{OLDEST[1]} or later is needed, but {found}; nothing was changed",
+        "install Docker's package docker-compose-plugin, or see docs/start/compose-by-hand.md",
+    )

@@ -1,0 +1,285 @@
+"""Carries out a plan: sets up the networks, and starts this host's services in the order of depends_on."""
+
+import contextlib
+import json
+import tempfile
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from meshctl import dockercli
+from meshctl.client import Client
+from meshctl.compose import balance, networks, override, survey, waiting
+from meshctl.compose.networks import Network
+from meshctl.compose.placement import listed
+from meshctl.compose.plan import Plan, balancing
+from meshctl.compose.project import Compose, inspect
+from meshctl.compose.survey import LIVE, Survey
+from meshctl.compose.waiting import Waiter
+from meshctl.errors import CommandError, Failed
+from meshctl.listing import Record
+from meshctl.report import note
+
+ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
+ELSEWHERE = "run meshctl compose up on that host too, and then here again; the started services keep running"
+
+
+@dataclass
+class Rollout:
+    """One run of `up`. It can be repeated after a failure at any step."""
+
+    client: Client
+    original: Compose  # the user's files alone
+    plan: Plan
+    timeout: float
+    drain: bool
+    recreate: Collection[str]
+    balanced: set[str] = field(default_factory=set)
+
+    @property
+    def compose(self) -> Compose:
+        """The command for this host's part."""
+        return self.original.with_file(override.part_path(self.plan.project.name))
+
+    def run(self, options: Record, *, build: bool) -> None:
+        """Start this host's part. ``options`` are those that later commands remember. Raises Failed."""
+        plan = self.plan
+        self._get_images(build=build)
+        labels = balancing(self.client, plan)
+        services = plan.project.services
+        self.balanced = {
+            *labels,
+            *(one for one in services if balance.LABEL in services[one].get("labels", {})),
+        }
+        part = override.part(plan, labels)
+        with self._draft(part) as draft:
+            draft.config()  # any error shows before a container is stopped
+        self._note_data(plan.before)
+        stopped = self._set_up_networks()
+        override.install(self.original, options, plan.project.name, part)
+        # Replicas serve until their successors do. Other containers go first, to free their addresses.
+        replicas = [each for each in plan.leaving() if not stopped and plan.wants_balancing(each["service"])]
+        _remove([each for each in plan.leaving() if each not in replicas])
+        if kept := sorted(stopped.intersection(plan.local())):
+            # Unlike a removal, this passes anonymous volumes on to the new containers.
+            self.compose.run("up", "--no-start", "--no-deps", "--force-recreate", *kept)
+        try:
+            self._start_in_order()
+        finally:
+            with contextlib.suppress(CommandError):
+                self._note_data(self._survey())
+        with waiting.drained(self.client, plan, replicas if self.drain else [], self.timeout):
+            _remove(replicas)
+        # A port cannot be published on all hosts while the project's old container has it on one of them.
+        if not self._hosts_to_take_over():
+            self._wait_until_balanced(plan.starting(), healthy=False)
+
+    def _survey(self, hosts: Collection[str] = ()) -> Survey:
+        return survey.take(self.client, self.plan.project.name, hosts={self.plan.me, *hosts})
+
+    @contextlib.contextmanager
+    def _draft(self, part: str) -> Iterator[Compose]:
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "part.yaml").write_text(part, encoding="utf-8")
+            yield self.original.with_file(Path(folder, "part.yaml"))
+
+    def _get_images(self, *, build: bool) -> None:
+        """Build and pull images while the old containers still serve."""
+        project = self.plan.project
+        with self._draft(override.part(self.plan, {})) as draft:
+            # Builds come first, because another service may use their image.
+            for name in sorted(self.plan.starting(), key=lambda name: "build" not in project.services[name]):
+                config = project.services[name]
+                policy, is_missing = config.get("pull_policy"), not inspect("image", project.image(name))
+                must_build = "build" in config and (build or policy == "build")
+                if "image" in config and not must_build and (is_missing or policy == "always"):
+                    draft.run("pull", *(["--ignore-pull-failures"] if "build" in config else []), name)
+                    is_missing = not inspect("image", project.image(name))
+                if must_build or (is_missing and "build" in config):
+                    draft.run("build", name)
+                elif is_missing:
+                    what = f"this host lacks the image {project.image(name)} of {name}; nothing was changed"
+                    raise Failed(what, "pull, load or build it here")
+
+    def _note_data(self, now: Survey) -> None:
+        """Record which data is on this host, so that other hosts still know once its containers are gone."""
+        plan = self.plan
+        held = [
+            each.source
+            for each in plan.stores
+            if each.kind != "anonymous volume" and not each.users.isdisjoint(plan.local())
+            if each.containers(now, plan.me) or each.source in now.hosts[plan.me]["data"]
+        ]
+        if not now.hosts[plan.me]["error"]:
+            override.save(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
+
+    def _set_up_networks(self) -> set[str]:
+        """Create the networks in the cluster and in Docker. Return the services that had to be stopped."""
+        plan, wanted = self.plan, self.plan.networks.values()
+        made = {each.name: self._create(each) for each in wanted if not each.is_blocked()}
+        outdated = {each.outdated["Id"] for each in wanted if each.outdated}
+        present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
+        stopped = present if outdated else set()
+        try:
+            if stopped:
+                note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
+                self.original.run("stop", *sorted(stopped))
+            if outdated:
+                dockercli.output(None, "network", "rm", *outdated)
+            made |= {each.name: self._create(each) for each in wanted if each.is_blocked()}
+        except Failed as error:
+            running = sorted(stopped & plan.before.running(plan.me))
+            if not running or override.part_path(plan.project.name).exists():
+                raise
+            self.original.run("up", "--detach", "--force-recreate", *running)
+            raise Failed(f"{error.what}; the project runs on this host alone again", error.hint) from None
+        for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
+            dockercli.create_network(made[name], None, name)
+        return stopped
+
+    def _create(self, network: Network) -> Record:
+        """Create a cluster network. If the project's old network has its subnet, wait for that host."""
+        waiter, routes = Waiter(self.timeout, ELSEWHERE), None
+        while True:
+            try:
+                return networks.ensure(self.client, network, self.plan.placement.all_hosts())
+            except Failed as error:
+                if "overlaps" not in error.what:
+                    raise
+                if hosts := [
+                    host for host in self._hosts_to_take_over() if error.what.endswith(f" of {host}")
+                ]:
+                    routes = Waiter(ROUTES_S, "")
+                    goal = f"meshctl compose up on {hosts[0]}, whose containers have its subnet"
+                    waiter.pause([f"network {network.name} waits for {goal}"])
+                elif routes and not routes.is_over():
+                    routes.pause([])
+                else:
+                    raise Failed(
+                        f"network {network.name} cannot be created: {error.what}",
+                        "free the subnet and wait half a minute, or choose another in an override file",
+                    ) from None
+
+    def _hosts_to_take_over(self) -> list[str]:
+        """Return the other hosts on which the project is still on Docker's own networks."""
+        plan, names = self.plan, {each.name for each in self.plan.networks.values()}
+        now = self._survey([host for host in plan.before.hosts if plan.before.containers(host)])
+        return [
+            host
+            for host in sorted(now.hosts.keys() - {plan.me})
+            if any(names.intersection(each["networks"]) for each in now.containers(host))
+            if not any(each["meshd"] for each in now.containers(host))
+        ]
+
+    def _start_in_order(self) -> None:
+        plan, pending, updated = self.plan, self.plan.starting(), set[str]()
+        hosts = {
+            host for name in pending for other in self._awaited(name) for host in plan.placement.hosts(other)
+        }
+        waiter = Waiter(self.timeout, ELSEWHERE)
+        while pending:
+            now, is_over = self._survey(hosts), waiter.is_over()
+            reasons = {
+                name: [*self._reasons(now, name, skip_optional=is_over)]
+                for name in pending
+                if self._awaited(name).keys().isdisjoint(pending)
+            }
+            if ready := [name for name in reasons if not reasons[name]]:
+                updated |= self._start(ready, now, updated)
+                pending = [name for name in pending if name not in ready]
+                waiter = Waiter(self.timeout, ELSEWHERE)
+            elif is_over or not waiter.is_over():  # optional dependencies get one more round
+                waiter.pause([reason for each in reasons.values() for reason in each])
+
+    def _awaited(self, name: str) -> dict[str, Record]:
+        project = self.plan.project
+        wanted = project.dependencies(name).items()
+        return {other: how for other, how in wanted if other in project.enabled and project.scale(other)}
+
+    def _reasons(self, now: Survey, name: str, *, skip_optional: bool) -> Iterator[str]:
+        """Yield what a service still waits for. Raises Failed if a required dependency has failed."""
+        for other, how in self._awaited(name).items():
+            is_required = how.get("required", True)
+            try:
+                goal = waiting.unmet(self.client, self.plan, now, other, how["condition"])
+            except Failed as error:
+                if is_required:
+                    raise Failed(f"{error.what}; {name} was not started or updated", error.hint) from None
+                continue
+            if goal and (is_required or not skip_optional):
+                yield f"{name} waits for {goal}"
+
+    def _start(self, names: list[str], now: Survey, updated: set[str]) -> set[str]:
+        """Start or update services whose dependencies are met. Return those that were restarted."""
+        plan = self.plan
+        live = [each for name in names for each in now.containers(plan.me, name) if each["state"] in LIVE]
+        restarted = {
+            each["service"]
+            for each in live
+            if any(
+                how.get("restart") and other in updated
+                for other, how in self._awaited(each["service"]).items()
+            )
+        }
+        forced = {*names}.intersection(self.recreate)
+        replicas = [each for each in live if self.drain and self._has_other_replicas(each["service"])]
+        if replicas:
+            changing = self.compose.output("up", "--dry-run", "--no-start", "--no-deps", *names, errors=True)
+            touched = {
+                word for line in changing.splitlines() if "Running" not in line for word in line.split()
+            }
+            replicas = [
+                each for each in replicas if each["name"] in touched or each["service"] in restarted | forced
+            ]
+        with waiting.drained(self.client, plan, replicas, self.timeout):
+            if restarted:
+                self.compose.run("stop", *sorted(restarted))
+            if forced:
+                self.compose.run("up", "--detach", "--no-deps", "--force-recreate", *sorted(forced))
+            if others := sorted({*names} - forced):
+                self.compose.run("up", "--detach", "--no-deps", *others)
+        self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
+        remaining = {each["id"] for each in self._survey().containers(plan.me)}
+        return restarted | {each["service"] for each in live if each["id"] not in remaining}
+
+    def _has_other_replicas(self, name: str) -> bool:
+        before, others = self.plan.before, self.plan.placement.hosts(name) - {self.plan.me}
+        return name in self.balanced and any(
+            before.containers(one, name) or one in before.silent() for one in others
+        )
+
+    def _wait_until_balanced(self, names: Collection[str], *, healthy: bool) -> None:
+        """Wait until this host's replicas get connections.
+
+        The members of a new cluster may become healthy only once all hosts have started theirs. So a
+        container whose Docker health check is pending is awaited only with ``healthy``.
+        """
+        waiter = Waiter(
+            self.timeout, "see meshctl status and docker compose logs before you update another host"
+        )
+        while names := self.balanced.intersection(names):
+            reasons = []
+            for each in self._survey().containers(self.plan.me):
+                if each["service"] not in names or (each["health"] == "starting" and not healthy):
+                    continue
+                if each["state"] == "exited":
+                    if each["exit_code"]:
+                        what = f"{each['name']} has {survey.state_of(each)}"
+                        raise Failed(what, f"docker compose logs {each['service']}")
+                    continue
+                found = [backend for _, backend in waiting.backends(self.client, self.plan.me, [each])]
+                problems = [one["reason"] for one in found if one["state"] not in ("ready", "draining")]
+                if problems or not found:
+                    why = problems[0] if problems else "it is not load-balanced yet"
+                    reasons.append(f"waiting for {each['name']} to become ready ({why})")
+            if not reasons:
+                return
+            waiter.pause(reasons)
+
+
+def _remove(containers: list[Record]) -> None:
+    """Stop and remove containers, but not their volumes."""
+    if ids := [each["id"] for each in containers]:
+        note(f"removing {listed(each['name'] for each in containers)}, placed elsewhere; volumes are kept")
+        dockercli.output(None, "stop", *ids)
+        dockercli.output(None, "rm", *ids)

@@ -1,0 +1,80 @@
+"""Undoes this host's part of a project. The last host also removes its networks and services."""
+
+import contextlib
+import time
+
+from meshctl import dockercli
+from meshctl.client import Client
+from meshctl.compose import data, networks, override, survey
+from meshctl.compose.placement import listed
+from meshctl.compose.project import Compose, Project
+from meshctl.errors import Failed, NotFound
+from meshctl.listing import Record
+from meshctl.report import note, warn
+
+GOSSIP_S = 1.0  # time for the news of other hosts' removed endpoints to arrive
+
+
+def down(client: Client, me: str, compose: Compose, project: Project) -> list[Record]:
+    """Remove this host's containers, Docker networks and generated files. Return the containers."""
+    stores = [each for each in data.declared(project) if not data.is_everywhere(project, each)]
+    before = survey.take(client, project.name, volumes=(one.source for one in stores if one.kind == "volume"))
+    containers = before.containers(me)
+    # The user's files alone are enough, and work even if they have changed since the last `up`.
+    compose.run("down", "--remove-orphans")
+    if left := dockercli.output(
+        None, "ps", "-aq", f"--filter=label=com.docker.compose.project={project.name}"
+    ):
+        dockercli.output(None, "stop", *left.split())  # those of inactive profiles
+        dockercli.output(None, "rm", *left.split())
+    own = {each["name"] for each in project.networks.values() if not each.get("external")}
+    created = [
+        found
+        for each in client.get("networks")
+        if (found := networks.find(client, each["name"])).get("labels", {}).get(networks.PROJECT_LABEL)
+        == project.name
+    ]
+    for each in dockercli.meshd_networks(None):
+        if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
+            dockercli.remove_network(each, None)
+    override.uninstall(compose, project.name)
+    for store in stores:
+        hosts = [host for host, answer in before.hosts.items() if store.source in answer["data"]]
+        if hosts and me not in hosts:
+            note(f"the data of {store} is on {listed(hosts)}; copy it before you run the whole project here")
+    for each in containers:
+        for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
+            warn(
+                f"{mount['target']} of {each['name']} stays in the anonymous volume {mount['source']}, "
+                "which a new container will not use"
+            )
+    _remove_from_cluster(client, project, created)
+    return containers
+
+
+def _remove_from_cluster(client: Client, project: Project, created: list[Record]) -> None:
+    now = survey.take(client, project.name)
+    silent = now.silent().keys() & set().union(*map(networks.former_hosts, created))
+    if others := silent | {host for host in now.hosts if now.containers(host)}:
+        note(
+            f"the cluster keeps the project's networks and ports until you also run this on {listed(others)}"
+        )
+        return
+    time.sleep(GOSSIP_S)
+    for service in client.get("services"):
+        if service["project"] == project.name and service["follows_label"] and not service["backends"]:
+            with contextlib.suppress(NotFound):
+                client.delete("services", service["id"])
+    for name in (each["name"] for each in created):
+        try:
+            # Without its policy, the network would be open after the next `up`.
+            if client.get("policy", network=name) or any(
+                one["network"] == name for one in client.get("services")
+            ):
+                note(f"network {name} stays, because it has a policy or services: meshctl network rm {name}")
+            else:
+                client.delete("networks", name)
+        except NotFound:  # another host was faster
+            continue
+        except Failed as error:
+            note(f"network {name} stays: {error.what}")

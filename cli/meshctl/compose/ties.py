@@ -1,0 +1,140 @@
+"""Refuses a placement that separates services from each other or from their data. No I/O."""
+
+import json
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from meshctl.compose.data import Store
+from meshctl.compose.placement import Placement, lines, listed
+from meshctl.compose.project import COMPLETED, Project
+from meshctl.errors import Failed
+from meshctl.listing import Record
+
+Hosts = Mapping[str, frozenset[str]]  # by service
+
+
+class Tie(NamedTuple):
+    """A reason why services must run on the same hosts."""
+
+    services: tuple[str, ...]
+    why: str
+    # If true, all of them need one single host. Otherwise, the second is needed on each host of the first.
+    single: bool = True
+    store: Store | None = None
+    holders: frozenset[str] = frozenset()  # the hosts that have the store's data, and must keep the services
+
+    def holds(self, hosts: Hosts) -> bool:
+        """Return whether a placement respects the tie."""
+        used = frozenset().union(*(hosts[each] for each in self.services))
+        if self.holders and self.store:
+            # Replicas never shared an anonymous volume, so one of them may go.
+            return (
+                bool(self.holders & used) if self.store.kind == "anonymous volume" else self.holders <= used
+            )
+        return len(used) == 1 if self.single else used == hosts[self.services[1]]
+
+
+def of_stores(stores: Sequence[Store]) -> Iterator[Tie]:
+    """Yield a tie for each store that a service may write to."""
+    for store in stores:
+        if store.written_at and store.kind != "anonymous volume":
+            users = {user for other in stores if store.overlaps(other) for user in other.users}
+            yield Tie(tuple(sorted(users)), f"the writable {store} would be split", store=store)
+
+
+def to_data(store: Store, holders: Collection[str]) -> Tie:
+    """Return the tie between a store's users and the hosts that have its data."""
+    why = f"the data of {store} is on {listed(holders)}"
+    return Tie(tuple(sorted(store.users)), why, store=store, holders=frozenset(holders))
+
+
+def of_services(project: Project, reaching: Collection[str]) -> Iterator[Tie]:
+    """Yield the ties in the services' settings. ``reaching`` are the keys of the networks that span hosts."""
+    named = {f"container:{each.get('container_name')}": name for name, each in project.services.items()}
+    named |= {f"container:{project.name}-{name}-1": name for name in project.services}
+    named |= {f"service:{name}": name for name in project.services}
+    for name, config in project.services.items():
+        for key, value in _references(config):
+            if other := named.get(value):
+                yield Tie((name, other), f"{name} needs {other} on its host for {key}", single=False)
+        for other, how in project.dependencies(name).items():
+            shared = _networks(config) & _networks(project.services[other])
+            if how["condition"] == COMPLETED:
+                why = f"{name} waits for the job {other}, and can know of its success only on the same host"
+                yield Tie((name, other), why, single=False)
+            elif shared and shared.isdisjoint(reaching):
+                why = f"{name} reaches {other} only over the network {listed(shared)}, which ends at its host"
+                yield Tie((name, other), why, single=False)
+        for attachment in (config, *(config.get("networks", {}).get(key) or {} for key in reaching)):
+            for key in sorted({"ipv4_address", "ipv6_address", "mac_address"} & attachment.keys()):
+                yield Tie((name,), f"replicas cannot share the {key} {attachment[key]}")
+
+
+def check(project: Project, placement: Placement, ties: Sequence[Tie]) -> None:
+    """Raise Failed if the placement breaks a tie. The hint has a placement that breaks none."""
+    hosts = {name: placement.hosts(name) for name in project.services}
+    broken = [tie for tie in ties if not tie.holds(hosts)]
+    if not broken:
+        return
+    reasons = (
+        f"{tie.why} ({'; '.join(f'{name} is placed on {listed(hosts[name])}' for name in tie.services)})"
+        for tie in broken
+    )
+    hints = []
+    if repaired := _repair(hosts, ties, placement.default):
+        table = lines(placement.default, repaired)
+        alone = f"an empty [services] works, which keeps all services on {placement.default}"
+        hints += ["this placement works:", *table] if table[1:] else [alone]
+    if moved := [f"--copied {shlex.quote(tie.store.name)}" for tie in broken if tie.store and tie.holders]:
+        hints.append(
+            f"to move data, stop its services, copy it, and then add on each host: {' '.join(moved)}"
+        )
+    if stores := [tie.store.name for tie in broken if tie.store]:
+        setting = (
+            f"per_host = {json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)}"
+        )
+        hints.append(
+            f"if each host may have its own copy, as with code or a cache, start the file with: {setting}"
+        )
+    raise Failed(f"{'; '.join(reasons)}; nothing was changed", "\n".join(hints))
+
+
+def _repair(placed: Hosts, ties: Sequence[Tie], default: str) -> Hosts | None:
+    """Gather the services around each broken tie on one host. Return None if their data is on several."""
+    groups = {name: {name} for name in placed}
+    for tie in ties:
+        merged = set().union(*(groups[name] for name in tie.services))
+        groups.update(dict.fromkeys(merged, merged))
+    hosts = dict(placed)
+    for tie in ties:
+        if tie.holds(hosts):
+            continue
+        if not tie.single:  # running the second service on more hosts may be enough, and keeps the replicas
+            wider = hosts | {tie.services[1]: hosts[tie.services[0]] | placed[tie.services[1]]}
+            is_replicated = len(hosts[tie.services[0]]) > 1
+            if is_replicated and all(each.holds(wider) for each in ties if each.holds(hosts)):
+                hosts = wider
+                continue
+        group = groups[tie.services[0]]
+        holders = [host for each in ties if each.services[0] in group for host in each.holders]
+        chosen = [host for name in group for host in placed[name] if host != default]
+        best = max(sorted(holders), key=holders.count) if holders else min(chosen, default=default)
+        hosts.update(dict.fromkeys(group, frozenset([best])))
+    return hosts if all(tie.holds(hosts) for tie in ties) else None
+
+
+def _references(config: Record) -> Iterator[tuple[str, str]]:
+    """Yield the settings that may refer to another container, as service:NAME or container:NAME."""
+    for key in ("network_mode", "ipc", "pid"):
+        yield key, config.get(key, "")
+    for value in config.get("volumes_from", ()):
+        name = value.removesuffix(":ro").removesuffix(":rw")
+        yield "volumes_from", name if ":" in name else f"service:{name}"
+    for value in config.get("build", {}).get("additional_contexts", {}).values():
+        yield "additional_contexts", value
+
+
+def _networks(config: Record) -> set[str]:
+    mode = config.get("network_mode")
+    return {mode} if mode in ("host", "bridge") else {*config.get("networks", ())}

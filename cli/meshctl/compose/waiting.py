@@ -1,0 +1,149 @@
+"""Waits for other hosts: for a service's dependencies, and for the turn to replace a replica."""
+
+import contextlib
+import time
+from collections.abc import Collection, Iterator, Sequence
+
+from meshctl.client import Client
+from meshctl.commands import endpoint, servicedrain
+from meshctl.compose.placement import listed
+from meshctl.compose.plan import Plan
+from meshctl.compose.project import COMPLETED, HEALTHY, STARTED
+from meshctl.compose.survey import Survey, state_of
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import note, warn
+
+POLL_S = 0.5
+DRAIN_S = 60.0  # the longest wait for a drained replica's connections to end
+TURN_S = 1.0  # far longer than the news of a drained replica takes to reach the other hosts
+GOALS = {STARTED: "start", HEALTHY: "become healthy", COMPLETED: "complete"}
+
+
+class Waiter:
+    """Paces a polling loop, says what it waits for, and ends it after a timeout."""
+
+    def __init__(self, timeout: float, hint: str) -> None:
+        self._timeout, self._hint = timeout, hint
+        self._deadline = time.monotonic() + timeout
+        self._told: set[str] = set()
+
+    def is_over(self) -> bool:
+        """Return whether the timeout has passed."""
+        return time.monotonic() >= self._deadline
+
+    def pause(self, reasons: Sequence[str]) -> None:
+        """Print the new ``reasons``, and sleep briefly. Raises Failed after the timeout."""
+        if self.is_over():
+            raise Failed(f"gave up after {self._timeout:g} s: {'; '.join(reasons)}", self._hint)
+        for reason in reasons:
+            if reason not in self._told:
+                self._told.add(reason)
+                note(reason)
+        time.sleep(POLL_S)
+
+
+def unmet(client: Client, plan: Plan, now: Survey, service: str, condition: str) -> str:
+    """Say why a service does not meet a condition of depends_on yet, or return "" if it does.
+
+    The replicas on this host count if there are any, and otherwise those of any one host. Raises Failed if
+    waiting is of no use.
+    """
+    hosts, states = plan.placement.hosts(service), []
+    hosts = hosts & {plan.me} or hosts
+    for host in sorted(hosts):
+        containers = now.containers(host, service)
+        state = now.silent().get(host) or ("" if containers else "no container yet")
+        for each in containers:
+            state = state or _container_state(client, plan, host, each, condition)
+        if not state:
+            return ""
+        states.append(state)
+    return f"{service} on {' or '.join(sorted(hosts))} to {GOALS[condition]} ({listed({*states})})"
+
+
+def _container_state(client: Client, plan: Plan, host: str, container: Record, condition: str) -> str:
+    service, state = container["service"], state_of(container)
+    config, has_ended = plan.project.services[service], container["state"] == "exited"
+    is_server = config.get("restart") in ("always", "unless-stopped") or "healthcheck" in config
+    if state == "exited (0)" and (condition == COMPLETED or (condition == STARTED and not is_server)):
+        return ""
+    if host == plan.me and condition == STARTED and container["state"] != "running":
+        return ""  # it has just been started, which is all that Compose asks
+    if host == plan.me and (has_ended or (condition, state) == (HEALTHY, "unhealthy")):
+        raise Failed(f"{service} did not {GOALS[condition]}: {state}", f"docker compose logs {service}")
+    if condition == COMPLETED or container["state"] != "running":
+        return state
+    if host == plan.me and (condition, state) == (HEALTHY, "running"):
+        raise Failed(f"{service} has no health check", "give it one, or use the condition service_started")
+    if condition == HEALTHY and state != "healthy":
+        return state if container["health"] else "it has no health check"
+    # A program may look up the name only once, so this host must already have the final answer.
+    for network in plan.networks_of(service):
+        found = client.records("endpoints", network=network.request["name"])
+        if not any(each["host"] == host and service in (each["name"], *each["aliases"]) for each in found):
+            return "not on the cluster's network yet"
+    if plan.wants_balancing(service) and not backends(client, host, [container]):
+        return "not load-balanced yet"
+    return ""
+
+
+def backends(client: Client, host: str, containers: Collection[Record]) -> list[tuple[Record, Record]]:
+    """Return the backends among a host's containers, each after its meshd service."""
+    names = {each["name"] for each in containers}
+    return [
+        (service, each)
+        for service in client.get("services")
+        for each in service["backends"]
+        if each["host"] == host and each["endpoint"] in names
+    ]
+
+
+@contextlib.contextmanager
+def drained(client: Client, plan: Plan, containers: Sequence[Record], timeout: float) -> Iterator[None]:
+    """Drain containers while the block replaces them, once other hosts can serve."""
+    waiter = Waiter(
+        timeout,
+        "this host's replicas still run unchanged; run meshctl compose up on the other hosts, or repair "
+        "their replicas\nto accept downtime instead, add --no-drain",
+    )
+    hosts, ids = sorted(plan.placement.all_hosts() | {plan.me}), []
+    try:
+        while found := backends(client, plan.me, containers):
+            # Hosts that update at the same time take turns by the clock, or each would rely on the other.
+            time.sleep((hosts.index(plan.me) * TURN_S - time.time()) % (len(hosts) * TURN_S))
+            if not (needed := _needed(client, plan.me, containers)):
+                ids = [*{each["id"] for _, each in found if each["state"] != "draining"}]
+                endpoints = servicedrain.set_draining(client, ids, "drain")
+                time.sleep(POLL_S)
+                serving = {service["id"] for service, each in found if each["state"] == "ready"}
+                if not (needed := _needed(client, plan.me, containers, serving)):  # the clocks may differ
+                    note(f"draining {listed({each['endpoint'] for _, each in found})}")
+                    if any(service["https"] for service, _ in found):
+                        time.sleep(servicedrain.FEED_DELAY_S)
+                    _wait_until_idle(client, endpoints, min(timeout, DRAIN_S))
+                    break
+                servicedrain.set_draining(client, ids, "undrain")
+            waiter.pause([f"waiting for a ready replica of {listed(needed)} on another host"])
+        yield
+    finally:
+        servicedrain.set_draining(client, ids, "undrain")
+
+
+def _needed(client: Client, me: str, containers: Sequence[Record], served: Collection[str] = ()) -> set[str]:
+    """Return the services that only these containers serve. ``served`` has the ids of those just drained."""
+    return {
+        service["name"]
+        for service, backend in backends(client, me, containers)
+        if backend["state"] == "ready" or service["id"] in served
+        if not any(each["state"] == "ready" and each["host"] != me for each in service["backends"])
+    }
+
+
+def _wait_until_idle(client: Client, endpoints: list[Record], timeout: float) -> None:
+    deadline = time.monotonic() + timeout
+    for each in endpoints:
+        try:
+            endpoint.require_idle(client, each, deadline - time.monotonic())
+        except Failed as error:
+            warn(f"{error.what}; its clients will have to reconnect")

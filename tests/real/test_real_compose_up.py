@@ -1,0 +1,307 @@
+"""`meshctl compose` with the real Docker and Compose, on three lab hosts."""
+
+import itertools
+import json
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from meshctl.lab.host import wait_for
+from tests.support import dockers
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+UP = "meshctl compose up --timeout 90s"
+# Each server answers with its variable SAYS.
+HEAD = """
+x-server: &server
+  image: busybox
+  init: true
+  command: sh -c 'echo $$SAYS >/tmp/index.html; exec httpd -f -p 80 -h /tmp'
+"""
+SHOP = """
+services:
+  db:
+    <<: *server
+    environment: {SAYS: rows}
+    healthcheck: {test: test -e /tmp/index.html, interval: 1s}
+    volumes: [rows:/data]
+    networks: [back]
+  migrate:
+    image: busybox
+    command: sh -c 'test ${VERSION} != broken && wget -qO- db'
+    depends_on: {db: {condition: service_healthy}}
+    networks: [back]
+  api:
+    <<: *server
+    environment: {SAYS: "api${VERSION}"}
+    env_file: [.env]
+    ports: ["8080:80"]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    networks: [default, back]
+  web:
+    image: busybox
+    init: true
+    command: sh -c 'wget -qO- api && exec sleep 999'
+    depends_on: [api]
+networks:
+  back: {internal: true}
+volumes: {rows: {}}
+"""
+FILTER = """
+services:
+  filter:
+    <<: *server
+    volumes: [lists:/lists, /anonymous, ./settings:/settings]
+    networks: {default: {ipv4_address: 172.30.9.3}}
+    depends_on: [upstream]
+  upstream:
+    <<: *server
+    environment: {SAYS: upstream}
+    networks: {default: {ipv4_address: 172.30.9.2}}
+  automatic: *server
+networks:
+  default: {ipam: {config: [{subnet: 172.30.9.0/29}]}}
+volumes: {lists: {}}
+"""
+numbers = itertools.count(1)
+
+
+class Folder:
+    """A project's folder on one host. Calling it types a line there, which must succeed."""
+
+    def __init__(self, host, project):
+        self.host, self.project = host, project
+
+    def run(self, line):
+        folder = f"/run/{self.project}"
+        return self.host.run("sh", "-c", f"exec 2>&1; mkdir -p {folder}; cd {folder}; {line}", timeout=300)
+
+    def __call__(self, line):
+        done = self.run(line)
+        assert done.returncode == 0, f"{self.host.name}# {line}\n{done.stdout}"
+        return done.stdout.strip()
+
+    def refuses(self, line):
+        done = self.run(line)
+        assert done.returncode != 0, done.stdout
+        assert "Traceback" not in done.stdout, done.stdout
+        return done.stdout
+
+    def containers(self):
+        """Return the id of each service's container, running or not."""
+        listed = self("""docker ps --all --format '{{.Label "com.docker.compose.service"}} {{.ID}}'""")
+        return dict(line.split() for line in listed.splitlines())
+
+    def inside(self, service, line):
+        return self(f"docker compose exec -T {service} sh -c {shlex.quote(line)} 2>/dev/null")
+
+
+def write(folders, name, text):
+    for each in folders:
+        each(f"mkdir -p $(dirname {name}); printf %s {shlex.quote(text)} >{name}")
+
+
+def place(folders, *settings, **services):
+    table = (f"{name} = {json.dumps(hosts)}" for name, hosts in services.items())
+    write(folders, "placement.toml", "\n".join(['default = "host1"', *settings, "[services]", *table]))
+
+
+def at_once(folders, line):
+    with ThreadPoolExecutor() as pool:
+        return [*pool.map(lambda each: each(line), folders)]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    version = max(dockers.default(), 26)  # Docker 20.10 comes with Compose 1
+    with dockers.lab_up(tmp_path_factory.mktemp("up") / "lab", "--docker", version=version) as made:
+        yield made
+
+
+@pytest.fixture
+def folders(lab):
+    project = f"app{next(numbers)}"
+    made = [Folder(host, project) for host in lab.hosts]
+    yield made
+    for each in made:
+        each.run("docker ps -aq | xargs -r docker rm -f; meshctl compose down; docker network prune -f")
+
+
+@pytest.mark.ci
+def test_a_running_project_is_taken_over_with_its_data_and_addresses_and_can_return(folders):
+    first, second, _ = folders
+    write(folders, "docker-compose.yml", HEAD + FILTER)
+    place(folders, upstream="host2", automatic="host2")
+    first("docker compose up -d filter && docker compose up -d")
+    first.inside("filter", "touch /lists/a /anonymous/b /settings/c")
+    before = first.containers(), first("ls -A; meshctl network ls")
+
+    assert "wait for upstream on host2 to start" in first("meshctl compose up --dry-run")
+    assert (first.containers(), first("ls -A; meshctl network ls")) == before
+    at_once([second, first], UP)
+
+    assert first.containers().keys() == {"filter"}
+    assert (
+        first.inside("filter", "cat /lists/a /anonymous/b /settings/c && wget -qO- 172.30.9.2") == "upstream"
+    )
+    for each in (first, second):
+        running = each.containers()
+        each("docker compose up -d && docker compose logs")
+        assert each.containers() == running
+    assert "no such service" in first.refuses("docker compose up -d upstream")
+
+    second("meshctl compose down")
+    first("meshctl compose down && docker compose up -d filter")
+    assert first.inside("filter", "cat /lists/a /settings/c && wget -qO- upstream") == "upstream"
+    assert first("ls -A; meshctl network ls") == before[1]
+
+
+def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_losing_a_request(folders):
+    first, second, third = folders
+    write(folders, "compose.yaml", HEAD + SHOP)
+    write(folders, ".env", "VERSION=1")
+    place(folders, api=["host2", "host3"], migrate=["host2", "host3"])
+
+    assert "migrate waits for db on host1 to become healthy" in second.refuses(
+        "meshctl compose up --timeout 1s"
+    )
+    assert not second.containers()
+    at_once(folders, UP)
+
+    assert third("meshctl compose ps --format '{{.Service}} {{.Host}} {{.State}}'").splitlines() == [
+        *("api host2 running", "api host3 running", "db host1 healthy"),
+        *("migrate host2 exited (0)", "migrate host3 exited (0)", "web host1 running"),
+    ]
+    assert first("busybox wget -qO- 192.0.2.1:8080") == "api1"
+    assert "default" not in first.inside("db", "ip route")
+    unchanged = second.containers()
+    assert "draining" not in second(f"{UP} && docker compose up -d && {UP}")
+    assert second.containers() == unchanged
+
+    calls = "for i in $(seq 5000); do test -e /stop && break; wget -qO- api || echo lost; sleep .05; done"
+    with ThreadPoolExecutor() as pool:
+        answers = pool.submit(first.inside, "web", calls)
+        try:
+            assert "migrate did not complete" in second.refuses(f"VERSION=broken {UP}")
+            write(folders, ".env", "VERSION=2")
+            assert all("draining" in said for said in at_once([second, third], UP))
+            place(folders, api=["host1", "host3"], migrate=["host1", "host3"])
+            at_once(folders, UP)
+        finally:
+            first.inside("web", "touch /stop")
+    assert {*answers.result().split()} == {"api1", "api2"}
+    assert not second.containers()
+
+    first("docker compose stop api")
+    assert "ready replica of api" in third.refuses("meshctl compose up --recreate api --timeout 1s")
+    at_once(folders, "meshctl compose down")
+    wait_for("the published port is free", 10, lambda: not first.host.get("services"))
+
+
+def test_a_service_moves_only_after_its_data(folders):
+    first, second, _ = folders
+    services = "services: {db: {<<: *server, volumes: [rows:/rows, ./logs:/logs]}}\nvolumes: {rows: {}}"
+    write(folders, "compose.yaml", HEAD + services)
+    first("docker compose up -d")
+    place(folders, db="host2")
+    copied = f"{UP} --copied rows --copied ./logs"
+
+    for each in folders:
+        assert "the data of volume rows is on host1" in each.refuses(UP)
+    assert "still in use on host1" in second.refuses(copied)
+    assert second.project not in second("meshctl network ls; docker volume ls; docker ps -a")
+
+    place([first])
+    first(f"{UP} && meshctl compose down")
+    assert "the data of folder ./logs is on host1" in second.refuses(UP)
+    assert "host2 has no copy" in second.refuses(copied)
+    second(f"docker volume create {second.project}_rows && mkdir logs && {copied}")
+    assert "the data of volume rows is on host2" in first.refuses(UP), "the old copy is outdated"
+    assert f"{first.project}_rows" in first("docker volume ls")
+
+
+def test_includes_overrides_profiles_and_sidecars_also_work_with_plain_commands(folders):
+    first, second, _ = folders
+    main = """
+include: [parts/db.yaml]
+services:
+  app:
+    <<: *server
+    ports: ["8081:80"]
+    links: ["db:database"]
+    secrets: [word]
+  sidecar: {image: busybox, init: true, command: sleep 999, network_mode: "service:app", volumes_from: [app]}
+  tools: {<<: *server, profiles: [tools]}
+secrets: {word: {environment: WORD}}
+networks:
+  default: {driver: overlay, enable_ipv6: true, ipam: {config: [{subnet: "fd00:9::/64"}]}}
+"""
+    own = 'services: {app: {ports: !override ["8082:80"], environment: {SAYS: "${WORD}"}}}'
+    write(folders, "compose.yaml", HEAD + main)
+    write(folders, "parts/db.yaml", HEAD + "services: {db: {<<: *server, environment: {SAYS: rows}}}")
+    write(folders, "compose.override.yaml", own)
+    write(folders, ".env", "WORD=one")
+    place(folders, app="host2", sidecar="host2")
+    first(f"{UP} --profile tools")
+    assert "does not know the placement" not in second(UP)
+
+    assert first.containers().keys() == {"db", "tools"}
+    assert second.inside("sidecar", "wget -qO- database").split() == ["rows"]
+    assert len(second.host.get("networks", f"{second.project}_default")["subnets"]) == 2
+    for word, command in (("two", "docker compose --profile tools up -d"), ("three", UP)):
+        second(f"echo WORD={word} >.env && {command}")
+        assert second.inside("sidecar", "sleep 1; wget -qO- 127.0.0.1") == word
+        assert second.inside("app", "cat /run/secrets/word") == word
+        assert second.containers().keys() == {"app", "sidecar"}
+    assert first("busybox wget -qO- 192.0.2.2:8082") == "three"
+
+    write(folders, "compose.yaml", HEAD + main.replace("services:", "services:\n  added: *server"))
+    assert "run-meshctl-compose-up" in second.refuses("docker compose up -d")
+    first("docker compose up -d")
+    assert "added" in first.containers()
+    assert "added" not in second.containers()
+    assert second("meshctl compose down >/dev/null 2>&1 && cat compose.override.*") == own
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["echo COMPOSE_FILE=compose.yaml >.env", "echo 'services: {}' >compose.override.yml"]
+)
+def test_a_plain_up_that_cannot_know_the_placement_starts_nothing(folders, obstacle):
+    first = folders[0]
+    write(folders, "compose.yaml", HEAD + "services: {app: *server, db: *server}")
+    place(folders, db="host2")
+    assert "does not know the placement" in first(f"{obstacle} && {UP}")
+    first.refuses("docker compose up -d")
+    assert first.containers().keys() == {"app"}
+
+    first("sed -i 's/$/:compose.override.yml/' .env || mv compose.override.yml compose.override.yaml")
+    assert "does not know the placement" not in first(f"{UP} && docker compose up -d")
+    first("meshctl compose down && docker compose up -d")
+    assert first.containers().keys() == {"app", "db"}
+
+
+def test_files_and_the_project_name_are_remembered(folders):
+    first = folders[0]
+    write(folders, "stack.yml", HEAD + "services: {app: *server, db: *server}")
+    place(folders, db="host2")
+    first("meshctl compose -f stack.yml -p other up -d")
+    first(f"docker compose up -d && {UP}")
+    assert first("docker ps -a --format '{{.Names}}'") == "other-app-1"
+    assert "missing" in first("meshctl compose ps --filter service=db")
+    assert first("meshctl compose down >/dev/null 2>&1; ls").split() == ["placement.toml", "stack.yml"]
+
+
+def test_a_takeover_is_rolled_back_if_another_host_uses_the_subnet(folders):
+    first, _, third = folders
+    write(folders, "compose.yaml", HEAD + FILTER.replace("30.9", "30.8"))
+    place(folders)
+    third("docker network create --subnet 172.30.8.0/24 unrelated")
+    probe = "meshctl network create probe --subnet 172.30.8.128/25 && meshctl network rm probe"
+    wait_for("host1 knows the route", 60, lambda: first.run(probe).returncode != 0)
+    first("docker compose up -d filter")
+    first.inside("filter", "touch /anonymous/b")
+
+    assert "of host3; the project runs on this host alone again" in first.refuses(UP)
+    assert first.inside("filter", "cat /anonymous/b && wget -qO- upstream") == "upstream"
