@@ -71,7 +71,11 @@ class AddressInUse(InUse):
     """Endpoints already have the requested IP address. Nothing was changed."""
 
     def __init__(self, what: str, holders: Iterable[bytes]) -> None:
-        super().__init__(what, "choose another address", holders)
+        hint = (
+            "choose another address; to keep automatic addresses apart from fixed ones, "
+            "create the network with an --ip-range that leaves out the fixed ones"
+        )
+        super().__init__(what, hint, holders)
 
 
 class Unavailable(MeshdError):

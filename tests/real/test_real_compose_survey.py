@@ -1,4 +1,4 @@
-"""GET /v1/compose/PROJECT on lab hosts with Docker and the helper program."""
+"""What the daemons report about Compose projects, on lab hosts with Docker and the helper program."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,9 +23,15 @@ services:
   job: {image: busybox, command: sh -c "exit 3", network_mode: host, volumes: [/scratch]}
 volumes: {db: {}}
 """
+WIKI = """
+services:
+  app: {image: busybox, command: sleep 1000, stop_signal: SIGKILL}
+  db: {image: busybox, command: sleep 1000, stop_signal: SIGKILL}
+networks:
+  default: """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     with lab_up(tmp_path_factory.mktemp("survey") / "lab", "--hosts", "2", "--docker") as made:
         yield made
@@ -77,3 +83,39 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
 
     two.stop()
     assert [each["error"] for each in one.get("compose", "shop")["hosts"]] == ["", "it is unreachable"]
+
+
+@pytest.mark.remedy("compose-networks")
+@pytest.mark.parametrize("network", ["{driver: meshd}", "{driver: meshd, ipam: {driver: meshd}}"])
+def test_a_project_with_driver_meshd_is_connected_after_the_advice(
+    lab: Lab, tmp_path: Path, network: str
+) -> None:
+    one, two = lab.hosts
+    file = tmp_path / "compose.yaml"
+    compose = f"docker-compose -p wiki -f {file}"
+
+    def status(host: Host) -> str:
+        return host.meshctl("status").stdout
+
+    file.write_text(WIKI + network)
+    sh(one, f"{compose} up -d app")
+    wait_for("host2 knows the endpoint", SOON_S, lambda: bool(two.get("endpoints")))
+    advice = two.run(*compose.split(), "up", "-d", "db").stderr
+    if "ipam" in network:
+        wait_for(
+            "the alarm", SOON_S, lambda: all("Compose project wiki" in status(each) for each in lab.hosts)
+        )
+        advice = " ".join(status(two).split())
+    assert "meshctl compose up" in advice
+    assert "meshctl network create NAME, then meshctl docker create NAME" in advice
+
+    sh(one, "meshctl network create wiki")
+    two.wait_network("wiki")
+    file.write_text(WIKI + "{name: wiki, external: true}")
+    for host, service in ((one, "app"), (two, "db")):
+        sh(host, f"meshctl docker create wiki; {compose} down; {compose} up -d {service}")
+    ping = f"{compose} exec -T app ping -c1 -W1 db".split()
+    wait_for("app reaches db", SOON_S, lambda: one.run(*ping).returncode == 0)
+    wait_for(
+        "the alarm's end", SOON_S, lambda: not any("Compose project" in status(each) for each in lab.hosts)
+    )

@@ -385,6 +385,36 @@ def test_names_are_found_after_the_advice_for_a_daemon_that_may_not_read_them(
         )
 
 
+SURVEY = """
+import http.client, json, socket
+api = http.client.HTTPConnection("meshd")
+api.sock = socket.socket(socket.AF_UNIX)
+api.sock.connect("/run/meshd/api.sock")
+api.request("GET", "/v1/compose/shop?volumes=shop_db")
+print(json.dumps(json.load(api.getresponse())["hosts"][1]))
+"""
+
+
+def test_a_compose_project_is_found_from_the_units_sandboxes_and_docker_stays_stopped(lan: BootedLan) -> None:
+    first, second = lan.hosts
+    first.write("/root/survey.py", SURVEY)
+    survey = "python3 /root/survey.py"
+    labels = "-l com.docker.compose.project=shop -l com.docker.compose.oneoff=False"
+    second.sh(f"docker create --name shop-db-1 {labels} -v shop_db:/data {IMAGE}")
+    second.write("/var/lib/meshd-compose/shop.data.json", '["shop_db"]')
+    found = json.loads(first.sh(survey))
+    assert (found["error"], found["volumes"], found["data"]) == ("", ["shop_db"], ["shop_db"])
+    assert [(each["name"], each["state"]) for each in found["containers"]] == [("shop-db-1", "created")]
+    second.sh("docker rm shop-db-1")
+    try:
+        for stop in ("systemctl stop docker", "systemctl stop docker.socket; rm -f /run/docker.sock"):
+            second.sh(stop)
+            assert json.loads(first.sh(survey))["error"].startswith("its Docker does not answer")
+            assert second.sh("systemctl show --value -p ActiveState docker").strip() == "inactive"
+    finally:
+        second.sh("systemctl start docker")
+
+
 def test_pyroute2_works_in_the_units_sandbox(lan: BootedLan) -> None:
     host = lan.hosts[0]
     host.write("/usr/lib/meshd/lookup.py", LOOKUP)

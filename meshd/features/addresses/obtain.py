@@ -4,7 +4,7 @@ state/addresses/allocation.py chooses the address and the host to ask. This modu
 waits.
 """
 
-from collections.abc import Set
+from collections.abc import Collection, Set
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +15,7 @@ from meshd.core.node import Node
 from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
 from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
-from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.errors import AddressInUse, BadRequest, Conflict, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.networks.grant_requests import Refusal
 from meshd.features.networks.networks import book_for, check_gives_addresses
@@ -220,8 +220,25 @@ def _try_reserve(
         )  # fmt: skip
     except (NeedBlock, Unconfirmed) as need:
         return need
+    except AddressInUse as error:
+        raise in_use(to, error.what, error.holders) from None
     cluster.usage.reserve(space.network, index, to.endpoint)
     return index
+
+
+def in_use(to: Recipient, what: str, holders: Collection[bytes]) -> AddressInUse:
+    """Return the error for an address that is taken. The holder's name follows ``what``, "... is in use"."""
+    cluster, id_ = to.cluster, min(holders)
+    if (endpoint := cluster.endpoints.get(id_)) is not None:
+        # Until Docker has described a new container, its endpoint is named after an id.
+        local = cluster.attachments.get(id_) if endpoint.labels_pending else None
+        name = local.container.name if local and local.container else ""
+        holder = f"endpoint {name or endpoint.name} on {cluster.host_name(endpoint.host)}"
+    elif (service := to.ctx.served.services.get(id_)) is not None:
+        holder = f"service {service.name}"
+    else:
+        holder = "a container that is starting on this host, or another reservation such as an --aux-address"
+    return AddressInUse(f"{what} by {holder}", holders)
 
 
 def _index(found: int | NeedBlock | Unconfirmed) -> int:

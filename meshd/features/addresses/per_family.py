@@ -16,7 +16,7 @@ from meshd.core.state.addresses.singles import (
     pseudo_network_id,
     split_grant,
 )
-from meshd.errors import AddressInUse, BadRequest, Conflict, Unavailable
+from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.obtain import Recipient
 from meshd.features.addresses.split import reserve_single
@@ -166,7 +166,7 @@ def _check(to: Recipient, ip: bytes) -> None:
             raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
     holders = [id_ for id_ in endpoints_with_address(to.cluster, to.network, ip) if id_ not in to.mine]
     if holders:
-        raise AddressInUse(f"{told} is in use by endpoint {min(holders).hex()}", holders)
+        raise obtain.in_use(to, f"{told} is in use", holders)
 
 
 async def _reserve_pair(to: Recipient, index: int) -> bool:

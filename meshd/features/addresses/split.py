@@ -18,7 +18,7 @@ from meshd.core.state.addresses.singles import (
     split,
     split_grant,
 )
-from meshd.errors import AddressInUse, Unavailable
+from meshd.errors import Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import Recipient
@@ -39,7 +39,7 @@ async def reserve_single(to: Recipient, ip: bytes) -> None:
         holders = (holders | {*cluster.usage.of(singles).holders.get(grant_index_of(ip), ())}) - to.mine
         if holders:
             what = f"{text_ip(ip)} of network {layout.name} is in use"
-            raise AddressInUse(what, holders)
+            raise obtain.in_use(to, what, holders)
         return
     await _acquire_address(to, ip)
     space = None if index is None else layout.space_at(index)
@@ -166,8 +166,8 @@ def _only_used_address(to: Recipient, id_: EndpointId, index: int) -> bytes:
     ips = to.layout.ips(index)
     found = [ip for ip in ips if (singles, grant_index_of(ip)) in uses]
     if len(found) != 1:
-        what = f"{' and '.join(map(text_ip, ips))} are in use by endpoint {id_.hex()}"
-        raise AddressInUse(what, [id_])
+        what = f"{' and '.join(map(text_ip, ips))} are in use"
+        raise obtain.in_use(to, what, [id_])
     return found[0]
 
 

@@ -8,4 +8,5 @@ Docker tells a driver little about a container, so a root helper (namesender.py)
 * Former addresses: requesters.py works out which container is asking, with starts.py in the helper.
 * DNS: intercept.py opens sockets inside the container, and dnsproxies.py serves them in the daemon.
   sandboxes.py and shortnames.py decide which names are left to Docker.
+* Compose projects: projects.py lists their containers and volumes, and projectsurvey.py asks all hosts.
 """

@@ -35,6 +35,7 @@ from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.runtimes.docker import binding as docker
 from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker import splitprojects
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
 from meshd.system.agent.tables import Tables
@@ -212,7 +213,8 @@ def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> In
         return error
     return InUse(
         f"{error.what}; Docker's own IPAM assigned it again because it only tracks this engine's addresses",
-        "create the Docker network with --ipam-driver meshd, or with another --ip-range on each engine",
+        f"with Compose, {splitprojects.ADVICE}; with docker network create, give every engine the same "
+        "--subnet, and either --ipam-driver meshd or its own --ip-range",
         error.holders,
     )
 

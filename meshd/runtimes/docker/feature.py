@@ -142,10 +142,17 @@ class DockerFeature(Feature):
                 self.ctx.container_names.wanted.set()
             self.ctx.dns_proxies.changed()
 
-    def _review(self) -> None:
+    async def _review(self) -> None:
         if self.ctx is not None:
             self.ctx.container_names.describer.review()
             self.ctx.container_names.review()
+            await self._review_projects()
+
+    @on_demand
+    async def _review_projects(self) -> None:
+        from meshd.runtimes.docker import splitprojects
+
+        self.cluster.alarms.update(splitprojects.ALARM, splitprojects.alarm(self.cluster))
 
     async def _unpause(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None

@@ -164,7 +164,7 @@ def _choose_requested(
         raise BadRequest(f"{ip} cannot be assigned to an endpoint: it is {reason}", "choose another address")
     holders = [holder for holder in use.holders.get(want, ()) if holder not in mine]
     if holders:
-        raise AddressInUse(f"{ip} is in use by endpoint {min(holders).hex()}", holders)
+        raise AddressInUse(f"{ip} is in use", holders)
     found = book.block_of(space.network, want)
     if found is None:
         raise _no_owner_error(ip, space, book, want, name_of)

@@ -164,6 +164,6 @@ async def test_all_that_have_an_address_are_its_holders():
     for id_ in ids:
         one.endpoints[id_] = Endpoint(NET, one.me, "web", 9, ips, bytes(6), "eth0")
         one.usage.reserve(NET, 9, id_)
-    with pytest.raises(InUse, match="in use by endpoint 6161") as caught:
+    with pytest.raises(InUse, match="in use by endpoint web on host1") as caught:
         await allocate(recipient(one), ips)
     assert {*caught.value.holders} == {*ids}

@@ -418,7 +418,7 @@ async def test_an_explicit_address_that_is_in_use_is_a_conflict_that_names_the_e
     one, two = world.hosts
     await made(one)
     held = await attach(one, ask(ips=("10.1.0.5",)))
-    with pytest.raises(Conflict, match=held.id.hex()):
+    with pytest.raises(Conflict, match=f"{held.endpoint.name} on host1"):
         await attach(two, ask(ips=("10.1.0.5",)))
 
 

@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from meshd.core.state.addresses.usage import Usage
 from meshd.errors import BadRequest
+from meshd.features.endpoints import amend
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.removal import remove_network
-from meshd.model import Kind
+from meshd.model import ContainerRef, Kind
 from meshd.runtimes.docker import plugin
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach, free_counts
@@ -233,3 +234,18 @@ async def test_a_forgotten_endpoint_ends_although_another_hosts_has_its_address_
     given = {"Address": "10.1.0.7/20"}
     await engine.post(method, IDS | given | {"PoolID": engine.pools[NET, 4], "Interface": given})
     assert engine.endpoints() == [("far", ["10.1.0.7"])]
+
+
+async def test_the_error_for_a_fixed_address_names_its_holder_at_each_stage_of_a_start():
+    engine = await site()
+    cluster, fixed = engine.cluster, {"PoolID": engine.pools[NET, 4], "Address": "10.1.0.2"}
+    given = await engine.well("IpamDriver.RequestAddress", fixed)
+    assert "by a container that is starting" in await engine.refused("IpamDriver.RequestAddress", fixed)
+    await engine.well("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
+    (id_,) = cluster.endpoints
+    await amend.attachment(
+        cluster, cluster.writer, cluster.locks, id_, container=ContainerRef("docker", "c1", "dns")
+    )
+    error = await engine.refused("IpamDriver.RequestAddress", fixed)
+    assert "10.1.0.2 of network blue is in use by endpoint dns on host1" in error
+    assert "--ip-range" in error

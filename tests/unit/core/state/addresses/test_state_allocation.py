@@ -238,7 +238,7 @@ def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
             "10.1.0.15 of network blue cannot be assigned to an endpoint: it is the broadcast address",
         ),
         (3, BadRequest, "10.1.0.3 of network blue cannot be assigned to an endpoint: it is excluded"),
-        (4, Conflict, "10.1.0.4 of network blue is in use by endpoint 00000000000000000000000000000004"),
+        (4, Conflict, "10.1.0.4 of network blue is in use"),
         (
             10,
             Unavailable,
@@ -394,7 +394,7 @@ def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
     world = World()
     for holder in (B, C):
         world.usage.reserve(NET, 9, holder)
-    with pytest.raises(Conflict, match=f"in use by endpoint {C.hex()}"):
+    with pytest.raises(Conflict, match="is in use"):
         world.choose(want=9, mine={B})
     assert world.choose(want=9, mine={B, C}) == 9
 
