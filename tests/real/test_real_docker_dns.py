@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import dns.message
+import dns.reversename
 import pytest
 from realdocker import IMAGE, Engine
 
@@ -214,6 +216,45 @@ def test_dockers_own_names_come_first(helped, programs):
     becomes([engine.ip("local", "own")], ask, helped, "app", "db")
     engine.well("kill", "local")
     becomes(helped.db["green"], ask, helped, "app", "db")
+
+
+def test_local_and_remote_containers_get_the_same_form_of_answer(helped):
+    helped.engine.run("near", "green")
+    helped.engine.run("app", "green")
+    for name, ip in (("near", helped.engine.ip("near", "green")), ("db", helped.db["green"][0])):
+        becomes(
+            [f"{name}.green.mesh.internal."], ask, helped, "app", str(dns.reversename.from_address(ip)), "PTR"
+        )
+
+    def form(name, kind):
+        with connect(helped, "app") as sock:
+            sock.send(dns.message.make_query(name, kind).to_wire())
+            reply = dns.message.from_wire(sock.recv(4096))
+        return reply.flags, [(each.rdtype, each.ttl, len(each)) for each in reply.answer + reply.authority]
+
+    for kind in ("A", "AAAA", "MX", "SRV", "TXT", "ANY"):
+        for suffix in ("", ".green", ".green.mesh.internal"):
+            assert form(f"near{suffix}", kind) == form(f"db{suffix}", kind), (kind, suffix)
+
+
+def test_a_projects_name_stays_reserved_until_its_containers_are_removed(helped, programs):
+    engine, (stranger,) = helped.engine, helped.db["green"]
+    wiki = ("-l", "com.docker.compose.project=wiki", "-l", "com.docker.compose.config-hash=1")
+    flags = (*wiki, "--dns-search", "corp.example", "-v", f"{programs}:/programs:ro")
+
+    def first_lookup_of_db():
+        done = engine.docker("run", "--rm", "--network", "green", *flags, IMAGE, "/programs/glibc", "db")
+        return re.findall(r"\d+\.[\d.]+", done.stdout)
+
+    engine.run("wiki-db", "green", "--network-alias", "db", *wiki)
+    engine.run("app", "green", *wiki)
+    assert first_lookup_of_db() == [engine.ip("wiki-db", "green")]
+    engine.well("rm", "-f", "wiki-db")
+    restart(helped.host)
+    assert "docker compose down" in helped.host.meshctl("trace", "app", "db").stderr
+    assert first_lookup_of_db() == []
+    engine.well("rm", "-f", "app")
+    assert first_lookup_of_db() == [stranger]
 
 
 def test_a_services_short_name_leads_past_a_local_replica_to_the_service(helped):

@@ -95,6 +95,7 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     # A source endpoint may have been removed while we awaited the search for the target.
     if not (sources := [id_ for id_ in sources if id_ in on]):
         return await _from_outside(context, request)
+    _check_not_stopped(context, text, _local_first(cluster, sources), named)
     if service := _service(context, request, sources, named):
         return service
     shared = {on[id_].network for id_ in sources} & {on[id_].network for id_ in named}
@@ -114,6 +115,27 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
         raise _unknown_target(cluster, cluster.events, end_of(cluster, from_id), text)
     ends = end_of(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
     return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
+
+
+def _check_not_stopped(
+    context: Context, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+) -> None:
+    """Raise NotFound if a name belongs to the source's Compose project, and no container there has it."""
+    cluster, directory = context.cluster, context.resolver.directory
+    client = directory.client_with(sources, ())
+    is_own = client and compose.is_reserved(name.lower(), client.networks, client.reserved)
+    running = {compose.origin(labels).project for _, labels in _labels(cluster, named)}
+    if (
+        client
+        and is_own
+        and client.project not in running
+        and not any(directory.meaning(client, name.lower()))
+    ):
+        raise NotFound(
+            f"no endpoint {name[:80]!r} in the Compose project {client.project}",
+            f"{_removed(cluster.events, name) or 'start its container'}. If the project no longer has that "
+            "service, run `docker compose down` on the caller's host and start the project again",
+        )
 
 
 def _labels(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId, Labels]]:

@@ -16,6 +16,7 @@ from meshd.core.state.readiness import Reach
 from meshd.core.swim.members import State
 from meshd.features.dns import message
 from meshd.features.dns.message import Answer, Question, Reply
+from meshd.features.dns.projectnames import ProjectNames
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.resolvconf import HostResolvers
 from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
@@ -41,14 +42,21 @@ class Proxied(Protocol):
 
     endpoints: frozenset[EndpointId]
     recent: dict[Question, None]  # the questions that meshd has answered, least recent first
+    search: list[str]  # the search domains that it has instead of the host's
 
 
 class Directory:
     """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
     def __init__(
-        self, tables: Tables, reconciler: Reconciler, static_names: StaticNames, resolvers: HostResolvers
+        self,
+        tables: Tables,
+        reconciler: Reconciler,
+        static_names: StaticNames,
+        resolvers: HostResolvers,
+        state_dir: str,
     ) -> None:
+        self.projects = ProjectNames(tables.me, state_dir, self.forget)
         self._tables = tables
         self._reconciler = reconciler
         self._static_names = static_names
@@ -116,7 +124,7 @@ class Directory:
             self.outdated, snapshot = trio.Event(), Snapshot(static=[*self._static_names])
             for key, container in [*containers.items()]:
                 if (client := self.container(container.endpoints)) is not None:
-                    snapshot.views[key] = self._view(client._replace(internal=False), container.recent)
+                    snapshot.views[key] = self._view(client._replace(internal=False), container)
                     for id_ in client.networks:
                         if id_.hex() not in snapshot.networks:
                             snapshot.networks[id_.hex()] = self._names_on(id_)
@@ -125,10 +133,24 @@ class Directory:
             await trio.sleep(SNAPSHOT_PAUSE_S + len(text) / SNAPSHOT_BYTES_PER_S)
             await self.outdated.wait()
 
-    def _view(self, client: Client, questions: Iterable[Question]) -> View:
-        replies = ((each, self.reply_to(client, each, tcp=False)) for each in questions)
+    def reply_in(self, container: Proxied, client: Client, question: Question, *, tcp: bool) -> Reply | None:
+        """Like ``reply_to``, but keep a resolver from finding a stopped container in a search domain."""
+        for domain in (container.search or self._resolvers.search) if client.reserved else ():
+            short = question.name.removesuffix(f".{domain}")
+            was_asked = short != question.name and any(each.name == short for each in container.recent)
+            if was_asked and self.is_vacant(client, short):
+                question = question._replace(name=short)
+        return self.reply_to(client, question, tcp=tcp)
+
+    def is_vacant(self, client: Client, name: str) -> bool:
+        """Return whether a short name is the cluster's, but leads to no address now."""
+        return self._current_zone().is_vacant(name, client)
+
+    def _view(self, client: Client, container: Proxied) -> View:
+        replies = ((each, self.reply_in(container, client, each, tcp=False)) for each in container.recent)
+        vacant = [name for _, name in client.reserved if self.is_vacant(client, name)]
         packed = [(question, reply.pack(bytes(2))) for question, reply in replies if reply]
-        return View([id_.hex() for id_ in client.networks], client.search, packed)
+        return View([id_.hex() for id_ in client.networks], client.search, packed, vacant)
 
     def _names_on(self, id_: NetworkId) -> NetworkNames:
         network, services = self._tables.networks[id_], self._services.on(id_) if self._services else []
@@ -155,6 +177,10 @@ class Directory:
             due = [*self._due]
             await self._reconciler.settled()
             self._index(due)
+
+    def publish(self, ids: Iterable[EndpointId]) -> None:
+        """Update the names of endpoints that are known to be reachable, without waiting for the kernel."""
+        self._index([*ids])
 
     def _index(self, ids: list[EndpointId]) -> None:
         due = [id_ for id_ in ids if id_ in self._due]
@@ -214,7 +240,7 @@ class Directory:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
             self._count_cached_bytes(0)
-            self._clients[ids] = self._client_with(ids & self._tables.attachments.keys(), ())
+            self._clients[ids] = self.client_with(ids & self._tables.attachments.keys(), ())
         return self._clients[ids]
 
     def _identify(self, source: str) -> Client | None:
@@ -228,9 +254,9 @@ class Directory:
         ]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
-        return self._client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
+        return self.client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
 
-    def _client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
+    def client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
         """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
         tables = self._tables
         endpoints = [tables.endpoints[id_] for id_ in ids if id_ in tables.endpoints]
@@ -239,11 +265,13 @@ class Directory:
         if not networks:
             return None
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
-        searches = not namespace and all(self._searches_first(tables.attachments[id_]) for id_ in ids)
+        local = (tables.attachments[id_] for id_ in ids if id_ in tables.attachments)
+        searches = not namespace and all(map(self._searches_first, local))
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
         project = max((compose.origin(each.labels).project for each in endpoints), default="")
         internal = all(tables.networks[id_].internal for id_ in networks)
-        return Client(networks, internal, namespace, search, project)
+        reserved = frozenset(name for each in endpoints for name in self.projects.reserved_for(each.labels))
+        return Client(networks, internal, namespace, search, project, reserved)
 
     def _searches_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""

@@ -76,7 +76,11 @@ class DnsFeature(Feature):
             resolver.forget()
 
         yield Hooks(
-            index={Kind.RECORD: self.static_names.follow},
+            index={
+                Kind.RECORD: self.static_names.follow,
+                Kind.ENDPOINT: resolver.directory.projects.index,
+                Kind.LOCAL_ENDPOINT: resolver.directory.projects.index,
+            },
             rulesets=[resolver.redirect, resolver.redirect.labels],
             routing=[resolver.reply_rules],
             missing=[resolver.missing],

@@ -63,7 +63,8 @@ class Resolver:
         self._cluster = cluster
         self._resolvers = HostResolvers()
         self._run_dir = Path(cluster.settings.host.run_dir)
-        self.directory = Directory(cluster, cluster.reconciler, static_names, self._resolvers)
+        state_dir = cluster.settings.host.state_dir
+        self.directory = Directory(cluster, cluster.reconciler, static_names, self._resolvers, state_dir)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
@@ -164,6 +165,7 @@ class Resolver:
         self.started.set()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.directory.follow)
+            nursery.start_soon(self.directory.projects.keep_saved)
             nursery.start_soon(self._keep_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)

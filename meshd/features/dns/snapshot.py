@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.features.dns import message
 from meshd.features.dns.message import Question
-from meshd.features.dns.zone import BACKENDS_PREFIX, DOMAIN
+from meshd.features.dns.zone import ALL, DOMAIN, TASKS
 
 
 class NetworkNames(msgspec.Struct, frozen=True):
@@ -24,6 +24,7 @@ class View(msgspec.Struct, frozen=True):
     networks: list[str]  # keys of ``Snapshot.networks``
     search: tuple[str, ...]  # see zone.Client
     replies: list[tuple[Question, bytes]]  # the current UDP replies to its recent questions
+    vacant: list[str] = []  # the names of its Compose project's stopped containers
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -42,10 +43,19 @@ class Snapshot(msgspec.Struct, frozen=True):
             return any(ip_address(ip) in ip_network(cidr) for each in networks for cidr in each.subnets)
         return question.type in (message.A, message.AAAA) and any(
             short in self.static
-            or self.is_service(view, short.removeprefix(BACKENDS_PREFIX))
-            or any(_is_among(short, each, each.endpoints) for each in networks)
+            or self.is_service(view, listed := short.removeprefix(f"{ALL}.").removeprefix(f"{TASKS}."))
+            or self.is_vacant(view, listed)
+            or any(
+                _is_among(each, network, network.endpoints)
+                for network in networks
+                for each in {short, listed}
+            )
             for short in {name.removesuffix(each).removesuffix(f".{DOMAIN}") for each in ("", *view.search)}
         )
+
+    def is_vacant(self, view: View, name: str) -> bool:
+        """Return whether NAME or NAME.NETWORK belongs to a stopped container of the container's project."""
+        return any(_is_among(name, self.networks[id_], view.vacant) for id_ in view.networks)
 
     def is_service(self, view: View, name: str) -> bool:
         """Return whether NAME or NAME.NETWORK is a service on one of the container's networks."""

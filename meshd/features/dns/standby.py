@@ -96,7 +96,10 @@ class Standby:
             return False
         name = question.name
         return (
-            not self._is_local(name) or name in self._answered or self._snapshot.is_service(self._view, name)
+            not self._is_local(name)
+            or name in self._answered
+            or self._snapshot.is_service(self._view, name)
+            or self._snapshot.is_vacant(self._view, name)
         )
 
     async def resolve(self, request: bytes, ours: bytes | None, *, tcp: bool) -> bytes | None:
@@ -104,6 +107,7 @@ class Standby:
         if ours is not None or (question := message.read(request)) is None:
             return ours
         has_replica = self._is_local(question.name) and self._snapshot.is_service(self._view, question.name)
+        has_replica &= not self._snapshot.is_vacant(self._view, question.name)
         if question.type != message.SOA:  # an older standby's probe must not wait
             patience = HOLD_LOCAL_S if has_replica else HOLD_S
             with trio.move_on_at(min(self._until, trio.current_time() + patience)):

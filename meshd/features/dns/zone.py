@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from meshd.core.state import pods, readiness
-from meshd.core.state.compose import Meaning, meaning
+from meshd.core.state.compose import Meaning, Reserved, is_reserved, meaning
 from meshd.core.state.labels import Labels
 from meshd.core.state.names import Names, parents_of
 from meshd.features.dns import message
@@ -27,7 +27,8 @@ DOMAIN = "mesh.internal"
 TTL_S = 5
 NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
 
-BACKENDS_PREFIX = "all."  # the name all.SERVICE resolves to the backends' addresses, not the service's
+# all.NAME and tasks.NAME list the replicas of NAME. For a service, all.NAME has only active backends.
+ALL, TASKS = "all", "tasks"
 
 _SUFFIX = f".{DOMAIN}"
 _ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
@@ -48,6 +49,7 @@ class Client(NamedTuple):
     namespace: str = ""  # the Kubernetes namespace, if the client is a pod
     search: tuple[str, ...] = ()  # search domains that the client tries before the bare name, as ".example"
     project: str = ""  # the Compose project, if the client has one
+    reserved: frozenset[Reserved] = frozenset()  # the names that belong to that project
 
 
 class ServiceNames(Protocol):
@@ -90,9 +92,9 @@ class Zone:
         if name == DOMAIN or name.endswith(_SUFFIX):
             # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
-            code = NOERROR if self._exists(short, client) else NXDOMAIN
-            anybody = client._replace(project="")  # a full name means the same in every project
-            records = self._addresses(short, kind, anybody) if kind in _ADDRESS_BYTES else None
+            asker = self._for_full_name(short, client)
+            code = NOERROR if self._exists(short, asker) else NXDOMAIN
+            records = self._addresses(short, kind, asker) if kind in _ADDRESS_BYTES else None
             if kind == message.SRV:
                 records = self._srv_records(short, client)
             return _answer(code, records or [], _APEX)
@@ -112,15 +114,25 @@ class Zone:
             return _answer(NOERROR if known else NXDOMAIN, [])
         return None
 
+    def _for_full_name(self, name: str, client: Client) -> Client:
+        """Remove the client's project: a full name means the same in all, unless it lists replicas."""
+        anybody, (label, _, rest) = client._replace(project="", reserved=frozenset()), name.partition(".")
+        if label == ALL and self.meaning(rest.partition(".")[0], client.networks, anybody).services:
+            return anybody
+        return client if label in (ALL, TASKS) else anybody
+
+    def is_vacant(self, name: str, client: Client) -> bool:
+        """Return whether a short name is the cluster's, but leads to no address now."""
+        return self._cluster_addresses(name, client) == []
+
     def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
         """Return the A or AAAA records (``kind``) of a name that is given without ".mesh.internal".
 
         The result is empty if the name has only addresses of the other family, and None if it has no address.
         """
         ips = self._cluster_addresses(name, client)
-        if ips is None and not (ips := self.records.get(name)):
-            return None
-        return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES[kind]]
+        ips = ips or self.records.get(name) or ips
+        return None if ips is None else _address_records(kind, ips)
 
     def _cluster_addresses(self, name: str, client: Client) -> Collection[bytes] | None:
         """Return the addresses of the services or endpoints called ``name``, or None if there are none.
@@ -132,19 +144,29 @@ class Zone:
             return found
         for network in client.networks:
             short = name.removesuffix(self._suffix(network))
-            if short != name and (more := self._lookup(short, (network,), client)) is not None:
+            if short == name:
+                continue
+            there = client._replace(
+                reserved=frozenset(each for each in client.reserved if each[0] == network)
+            )
+            if (more := self._lookup(short, (network,), there)) is not None:
                 found = [*(found or ()), *more]
         return found
 
     def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
-        """Look up one name: as a service or an endpoint, then as all.SERVICE or BACKEND.SERVICE."""
+        """Look up one name: as a service or an endpoint, then as a name of their replicas."""
         having, holders = self.meaning(name, networks, client)
         if having and self.services:
             return [ip for network in having for ip in self.services.addresses(network, name)]
-        if holders:
-            best = readiness.replicas(holders, self.networks, self.reach)
-            return dict.fromkeys(ip for endpoint in best for ip in endpoint.ips) or None
-        return self._backend_addresses(name, networks)
+        best = readiness.replicas(holders, self.networks, self.reach)
+        if best or is_reserved(name, networks, client.reserved):
+            return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
+        label, _, short = name.partition(".")
+        if label in (ALL, TASKS):
+            if any(self._suffix(each) == f".{short}" and self.names.named(each, label) for each in networks):
+                return None  # this is NAME.NETWORK of a container called "tasks"
+            return self._replica_addresses(label, short, networks, client)
+        return self._one_replica(label, short, networks) if _BACKEND_LABEL.fullmatch(label) else None
 
     def meaning(
         self, name: str, networks: Collection[NetworkId], client: Client
@@ -159,22 +181,36 @@ class Zone:
         def containers() -> Iterator[tuple[Endpoint, Labels]]:  # searched only if no service has priority
             yield from ((each, each.labels) for each in self._named(name, networks, client.namespace))
 
-        return meaning(client.project, services, containers())
+        reserved = is_reserved(name, networks, client.reserved)
+        return meaning(client.project, services, containers(), reserved=reserved)
 
-    def _backend_addresses(self, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
-        """Return the addresses of all.SERVICE, or of the one backend that an SRV record's target names."""
-        services, (label, _, short) = self.services, name.partition(".")
-        every = name.startswith(BACKENDS_PREFIX)
-        if services is None or not (every or _BACKEND_LABEL.fullmatch(label)):
-            return None
-        having = [network for network in networks if services.addresses(network, short)]
-        backends = [each for network in having for each in services.backends(network, short)]
-        if every:
-            ips = [ip for each in backends for ip in each.ips]
-        else:
-            named = (each for each in backends if _backend_label(each.endpoint) == label)
-            ips = [ip for each in named for ip in each.ips or each.endpoint.ips]
-        return ips if ips or (every and having) else None
+    def _backends(self, name: str, networks: Collection[NetworkId]) -> Iterator[readiness.Backend]:
+        for network in networks:
+            if self.services and self.services.addresses(network, name):
+                yield from self.services.backends(network, name)
+
+    def _replica_addresses(
+        self, label: str, name: str, networks: Collection[NetworkId], client: Client
+    ) -> list[bytes] | None:
+        """Return the addresses of all.NAME or tasks.NAME."""
+        having, holders = self.meaning(name, networks, client)
+        if having and label == ALL:
+            return [ip for each in self._backends(name, having) for ip in each.ips]
+        if having:
+            backends = ((each.endpoint, each.endpoint.labels) for each in self._backends(name, having))
+            holders = meaning(client.project, {}, backends).containers
+        elif "." in name or not (holders or is_reserved(name, networks, client.reserved)):
+            return None  # an alias example.org must not hide tasks.example.org
+        running = [each for each in holders if each.link != readiness.Link.GONE]
+        alive = [each for each in running if each.host not in self.reach.failed]
+        return [ip for each in alive or running for ip in each.ips]
+
+    def _one_replica(self, label: str, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
+        """Return the addresses of ADDRESS.NAME, which SRV and PTR records point to."""
+        backends = (each for each in self._backends(name, networks) if _backend_label(each.endpoint) == label)
+        named = (each for each in self._named(name, networks, "") if _backend_label(each) == label)
+        ips = [ip for each in backends for ip in each.ips or each.endpoint.ips]
+        return ips or [ip for each in named for ip in each.ips] or None
 
     def _srv_records(self, name: str, client: Client) -> list[bytes] | None:
         """Return an SRV record for each active backend and port, or None if the name does not exist."""
@@ -235,7 +271,7 @@ class Zone:
             return None
         records = []
         for network in networks:
-            found = [self.endpoints[id_].name for id_ in self.names.at(network, ip) if id_ in self.endpoints]
+            found = [self._unique_name(id_) for id_ in self.names.at(network, ip) if id_ in self.endpoints]
             if self.services and (service := self.services.name_at(network, ip)):
                 found.append(service)
             for short in found:
@@ -243,6 +279,22 @@ class Zone:
                 with suppress(ValueError):  # skip endpoint names that are invalid in DNS, such as "a..b"
                     records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
         return records
+
+    def _unique_name(self, id_: EndpointId) -> str:
+        """Return an endpoint's name, or ADDRESS.NAME if a service or another endpoint has that name too."""
+        endpoint = self.endpoints[id_]
+        key = endpoint.network, endpoint.name.lower()
+        shared = len(self.names.named(*key)) > 1 or (self.services and self.services.addresses(*key))
+        return f"{_backend_label(endpoint)}.{endpoint.name}" if shared else endpoint.name
+
+
+def answer_with(kind: int, ips: Collection[bytes]) -> Answer:
+    """Answer a query for a short name that has these addresses, and no other records."""
+    return _answer(NOERROR, _address_records(kind, ips))
+
+
+def _address_records(kind: int, ips: Collection[bytes]) -> list[bytes]:
+    return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES.get(kind)]
 
 
 def _backend_label(endpoint: Endpoint) -> str:

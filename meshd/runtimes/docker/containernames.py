@@ -71,6 +71,7 @@ class ContainerNames:
         policies: Policies,
     ) -> None:
         self._policies = policies
+        self._projects = resolver.directory.projects
         self._propagation = propagation
         self._cluster, self._socket = cluster, Path(cluster.settings.host.run_dir, SOCKET)
         self.wanted = trio.Event()
@@ -225,12 +226,22 @@ class ContainerNames:
             self._failure = None
             self.review()
         described = [await self._labels.complete(each) for each in container]
+        if described:
+            self._note_project(described[0])
         endpoints = await self.describer.apply(described)
         if endpoints and described[0].sandbox:
             self._reply_routes.container_changed(endpoints, described[0].sandbox[1], len(described))
             self.proxies.reported(endpoints, described[0].sandbox)
         await self.requesters.described(container, endpoints)
         await self._labels.update(container)
+
+    def _note_project(self, facts: ContainerFacts) -> None:
+        if (existing := facts.existing) is not None:
+            self._projects.containers_removed(lambda id_: id_ not in existing)
+        elif facts.removed:
+            self._projects.containers_removed(lambda id_: id_ == facts.container)
+        else:
+            self._projects.container_changed(facts.container, facts.labels or {}, running=bool(facts.running))
 
 
 def _first_exception(error: Exception) -> Exception:

@@ -22,7 +22,7 @@ from meshd.features.dns.resolvconf import servers
 from meshd.features.dns.server import Resolver, connections_max
 from meshd.features.dns.shares import FairSlots
 from meshd.features.dns.standby import DRAIN_S
-from meshd.features.dns.zone import DOMAIN, Client, contains
+from meshd.features.dns.zone import ALL, DOMAIN, TASKS, Client, answer_with, contains
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
@@ -46,6 +46,7 @@ ORPHAN_S = 60.0  # how long a proxy outlives its helper, without which it misses
 # earlier once the helper is known to be down.
 JOIN_S = 20.0
 DESCRIBED_S = 8.0  # how long a container's first query for a cluster name waits for Docker's description
+LABELS_S = 2.0  # how long its first query for a short name waits for its Compose project
 FORWARDERS_S = 3.0  # how long an internal container's first outside query waits for its list of resolvers
 STARTING_S = 300.0  # how long after Join a busy Docker may still create the namespace
 CHECK_S, RECHECK_S = 30.0, 3.0  # intervals of the check that names resolve, after a success and a failure
@@ -66,6 +67,8 @@ class _Container:
         self.proxy: Proxy | None = None
         self.serving = trio.CancelScope()  # the scope of the latest proxy, which outlives its session
         self.recent: dict[message.Question, None] = {}  # see directory.Proxied
+        self.search: list[str] = []  # from --dns-search
+        self.awaits_labels = True
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
         self.bypass = ""  # see dnswarning.bypass
         self.error = ""  # why the helper could not intercept its queries
@@ -76,10 +79,13 @@ class _Container:
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
         owner, directory = self._owner, self._owner.resolver.directory
-        client, question = directory.container(self.endpoints), message.read(request)
+        question = message.read(request)
+        if question and self.awaits_labels and self._needs_labels(question):
+            await self._wait_for_labels()
+        client = directory.container(self.endpoints)
         if client is None:
             return None
-        ours = directory.reply_to(client._replace(internal=False), question, tcp=tcp) if question else None
+        ours = self._ours(client._replace(internal=False), question, tcp=tcp) if question else None
         if ours is None and not client.internal:
             return None
         sandbox = await self._sandbox()
@@ -87,15 +93,57 @@ class _Container:
             if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
                 return ours.pack(request)
             return None if owner.trouble else message.error(request, message.SERVFAIL)
+        self.search = sandbox.search
         if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
             self.recent.pop(question, None)
-            return None
+            ours = self._in_our_form(sandbox, question, ours, tcp=tcp) if ours else None
+            return ours.pack(request) if ours else None
         if ours and question:
             directory.remember(self, question)
         if ours is None and await self._is_internal_only(sandbox, client):
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
         return None if ours is None else ours.pack(request)
+
+    def _needs_labels(self, question: message.Question) -> bool:
+        """Return whether a question may be for a name in the container's project, or for its own name."""
+        client = self._owner.resolver.directory.container(self.endpoints)
+        name = shortnames.short_form(self._owner.cluster, client, question.name) if client else question.name
+        return "." not in name or name.partition(".")[0] in (ALL, TASKS) or question.type == message.PTR
+
+    async def _wait_for_labels(self) -> None:
+        """Wait for a starting container's labels, because its project decides what a short name means."""
+        owner, known = self._owner, self._owner.cluster.endpoints
+        if any(known[id_].labels_pending for id_ in self.endpoints if id_ in known):
+            await owner.until(lambda: bool(self.id or owner.trouble), LABELS_S)
+        owner.resolver.directory.publish(self.endpoints)
+        self.awaits_labels = False
+
+    def _ours(self, client: Client, question: message.Question, *, tcp: bool) -> message.Reply | None:
+        """Return the cluster's reply. Like Docker, say that a container's short name has no MX record."""
+        cluster, directory = self._owner.cluster, self._owner.resolver.directory
+        is_mx = question.type == message.MX and "." not in shortnames.short_form(
+            cluster, client, question.name
+        )
+        if is_mx and directory.reply_to(client, question._replace(type=message.A), tcp=tcp):
+            return message.Reply(question, answer_with(message.MX, ()), question.size)
+        return directory.reply_in(self, client, question, tcp=tcp)
+
+    def _in_our_form(
+        self, sandbox: Sandbox, question: message.Question, ours: message.Reply, *, tcp: bool
+    ) -> message.Reply | None:
+        """Give Docker's answer in the form that remote containers have. None leaves it to Docker."""
+        ips = shortnames.dockers_addresses(self._owner.cluster, self._holders(sandbox, question.name))
+        if not ips or question.name in sandbox.links:
+            return None
+        if question.type == message.PTR or question.edns:
+            return ours
+        limit = message.MESSAGE_MAX_BYTES if tcp else question.size
+        return message.Reply(question, answer_with(question.type, ips), limit)
+
+    def _holders(self, sandbox: Sandbox, name: str) -> list[shortnames.Holder]:
+        found = self._owner.sandboxes.holders(sandbox, name)
+        return [shortnames.Holder(self._owner.endpoints_of(each.key), network) for network, each in found]
 
     async def _sandbox(self) -> Sandbox | None:
         owner = self._owner
@@ -106,11 +154,7 @@ class _Container:
 
     def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
         """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
-        owner = self._owner
-        holders = [
-            shortnames.Holder(owner.endpoints_of(each.key), network)
-            for network, each in owner.sandboxes.holders(sandbox, name)
-        ]
+        owner, holders = self._owner, self._holders(sandbox, name)
         return name in sandbox.links or (
             bool(holders)
             and not shortnames.meshd_answers(

@@ -97,6 +97,7 @@ class HostSettings(msgspec.Struct, frozen=True):
     """The options of `docker run` that concern the host."""
 
     Dns: list[str] | None = None
+    DnsSearch: list[str] | None = None
 
 
 class Configuration(msgspec.Struct, frozen=True):

@@ -40,6 +40,7 @@ class Sandbox(msgspec.Struct, frozen=True):
     links: list[str] = []  # the aliases from --link, which only this container can resolve
     resolvers: list[str] = []  # from --dns
     resolv_conf: str = ""  # the path of the container's /etc/resolv.conf on the host
+    search: list[str] = []  # from --dns-search
 
 
 class Sandboxes:
@@ -131,6 +132,7 @@ async def _inspect(path: str, container: str) -> Sandbox | None:
         [re.split("[:/]", link)[-1].lower() for each in joined.values() for link in each.Links or ()],
         found.HostConfig.Dns or [],
         found.ResolvConfPath,
+        [each.strip(".").lower() for each in found.HostConfig.DnsSearch or ()],
     )
 
 

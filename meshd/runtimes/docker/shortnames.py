@@ -43,14 +43,29 @@ def meshd_answers(
     owners = [tables.attachments[id_].owner for id_ in caller if id_ in tables.attachments]
     if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
         return False  # the name belongs to a container on one of Docker's own networks
-    meant = resolver.directory.meaning(client, name)
     has_stranger = any(_projects(tables, each.endpoints) - {client.project} for each in holders)
     if any(client.project in _projects(tables, each.endpoints) for each in others):
         return has_stranger  # Docker knows a container of the caller's project that is no backend
-    in_project = client.project and any(
-        origin(each.labels).project == client.project for each in meant.containers
+    short = short_form(tables, client, name)
+    named = resolver.directory.meaning(client, short).containers
+    in_project = client.project and any(origin(each.labels).project == client.project for each in named)
+    return bool(services or (has_stranger and in_project) or resolver.directory.is_vacant(client, name))
+
+
+def short_form(tables: Tables, client: Client, name: str) -> str:
+    """Return NAME for NAME.NETWORK, and any other name unchanged."""
+    return min(
+        (name.removesuffix(f".{tables.networks[id_].name.lower()}") for id_ in client.networks), key=len
     )
-    return bool(services or (has_stranger and in_project))
+
+
+def dockers_addresses(tables: Tables, holders: Sequence[Holder]) -> list[bytes]:
+    """Return Docker's answer if all holders are on one meshd network, and otherwise nothing."""
+    if len({each.network for each in holders}) != 1:
+        return []  # Docker chooses one of the networks
+    ids = (id_ for each in holders for id_ in each.endpoints if id_ in tables.attachments)
+    there = (id_ for id_ in ids if binding.owner(holders[0].network) in tables.attachments[id_].owner)
+    return [ip for id_ in there if id_ in tables.endpoints for ip in tables.endpoints[id_].ips]
 
 
 def _services(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:

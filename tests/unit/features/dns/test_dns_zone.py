@@ -211,3 +211,17 @@ def test_an_endpoint_that_is_not_ready_is_omitted_while_a_ready_one_has_its_name
     assert ask(zone, "web") == {"10.1.0.6"}
     zone.endpoints[second] = replace(zone.endpoints[second], **out)
     assert ask(zone, "web") == {"10.1.0.5", "10.1.0.6"}
+
+
+def test_the_prefixes_for_replicas_hide_no_other_name():
+    zone = site((BLUE, "blue", "10.1.0.5", HERE, "example.org"), (BLUE, "tasks", "10.1.0.6"))
+    assert ask(zone, "tasks.blue") == {"10.1.0.6"}
+    for name in ("tasks.example.org", "all.example", "all"):
+        assert ask(zone, name) is None
+
+
+def test_the_reverse_name_of_a_replica_leads_to_that_replica_alone():
+    zone = site((BLUE, "web", "10.1.0.5 fd00:1::5"), (BLUE, "web", "10.1.0.6", THERE))
+    for ip, kind in (("10.1.0.5", message.A), ("10.1.0.6", message.A), ("fd00:1::5", message.AAAA)):
+        (name,) = ask(zone, ip_address(ip).reverse_pointer, message.PTR)
+        assert ask(zone, name.lower().rstrip("."), kind) == {ip}

@@ -7,10 +7,15 @@ import dns.message
 import dns.rcode
 import msgspec
 import pytest
+import trio
 
 from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import NotFound
+from meshd.features.diagnose.ends import ends
+from meshd.features.dns import projectnames
 from meshd.features.dns.snapshot import Snapshot
 from meshd.features.dns.standby import Standby
+from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
@@ -18,6 +23,7 @@ from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker import dnsproxies
+from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.sandboxes import Sandbox
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -106,8 +112,9 @@ async def test_a_service_takes_its_name_from_local_containers(name, labels, shar
     )
     service = cluster.features.services.service_table[created.id]
     await run(cluster, "cron", SHOP, {shared: []})
-    await run(cluster, "beside", labels, {shared: ["beside", "api", "api.blue"]})
-    assert await address_for(cluster, caller, name) == (service.ips[0] if is_service else DOCKER)
+    beside = await run(cluster, "beside", labels, {shared: ["beside", "api", "api.blue"]})
+    local = cluster.endpoints[beside].ips[0] if shared == NET else DOCKER
+    assert await address_for(cluster, caller, name) == (service.ips[0] if is_service else local)
 
 
 async def test_the_standby_gets_the_clusters_names_and_the_current_answers(autojump_clock):
@@ -148,6 +155,122 @@ async def test_another_projects_local_container_does_not_take_the_name_of_a_remo
     here, there = World(2).hosts
     await networks.create_network(here, NetworkRequest("blue", "overlay", ("10.1.0.0/20",)))
     await run(here, "cron", SHOP, {NET: []})
-    await run(here, "db", BLOG, {NET: ["db"]})
+    local = await run(here, "db", BLOG, {NET: ["db"]})
     own = await run(there, "db", SHOP if has_own else BLOG, {NET: ["db"]})
-    assert await address_for(here, "cron", "db") == (there.endpoints[own].ips[0] if has_own else DOCKER)
+    assert await address_for(here, "cron", "db") == here.endpoints[own if has_own else local].ips[0]
+
+
+async def records(cluster, name, kind="A", caller="cron"):
+    """Return the records in meshd's reply, or None if Docker gets the query."""
+    await cluster.features.dns.resolver.directory.load()
+    container = cluster.features.docker.ctx.container_names.proxies._containers[caller]
+    reply = await container.reply(dns.message.make_query(name, kind).to_wire(), tcp=False)
+    return reply and {str(each) for rrset in dns.message.from_wire(reply).answer for each in rrset}
+
+
+def ips(cluster, *ids):
+    return {str(ip_address(cluster.endpoints[id_].ips[0])) for id_ in ids}
+
+
+async def stop(cluster, id_):
+    await detach(cluster.features.endpoints.ctx, id_, force=True)
+
+
+@pytest.fixture
+async def hosts():
+    here, there = World(2).hosts
+    await networks.create_network(here, NetworkRequest("blue", "overlay", ("10.1.0.0/20",)))
+    return here, there
+
+
+@pytest.mark.parametrize("strangers_host", [0, 1])
+async def test_a_stopped_containers_name_leads_nowhere_in_its_project(hosts, strangers_host):
+    here, there = hosts
+    await stop(there, await run(there, "db", SHOP, {}))
+    stranger = await run(hosts[strangers_host], "db", BLOG, {NET: ["db", "db.blue"]})
+    await run(here, "cron", SHOP, {NET: []})
+    await run(here, "proxy", {"com.docker.compose.project": "edge"}, {NET: []})
+    for name in ("db", "db.blue", "all.db", "tasks.db.blue", "tasks.db.mesh.internal"):
+        assert await records(here, name) == set(), name
+        assert await records(here, name, caller="proxy") == ips(here, stranger), name
+    assert await records(here, "db.blue.mesh.internal") == ips(here, stranger)
+    for host in hosts:
+        with pytest.raises(NotFound, match="in the Compose project shop"):
+            await ends(host.features.diagnose.context, "cron", "db")
+    assert (await ends(here.features.diagnose.context, "proxy", "db")).target.id == stranger.hex()
+
+
+async def test_a_stopped_containers_name_is_not_searched_for_even_by_the_standby(hosts):
+    here, there = hosts
+    await stop(there, await run(there, "db", SHOP, {}))
+    await run(here, "cron", SHOP, {NET: []})
+    resolver, proxies = here.features.dns.resolver, here.features.docker.ctx.container_names.proxies
+    resolver._resolvers.search = ["corp.example"]
+    assert await records(here, "db.corp.example") is DOCKER, "the program means the site's machine"
+    assert await records(here, "db") == await records(here, "db.corp.example") == set()
+    assert await records(here, "db.other.example") is DOCKER
+    async with aclosing(resolver.directory.snapshots(proxies._containers)) as snapshots:
+        standby = Standby("cron", None, msgspec.json.decode(await anext(snapshots), type=Snapshot), bool)
+    assert await standby.reply(dns.message.make_query("db.corp.example", "A").to_wire(), tcp=False)
+    assert standby.wants(dns.message.make_query("db.blue", "A").to_wire())
+    await run(there, "db", SHOP, {})
+    assert await records(here, "db.corp.example") is DOCKER
+
+
+@pytest.mark.parametrize("by_label", [False, True])
+async def test_a_service_that_never_had_an_endpoint_is_known_from_a_label_or_from_docker(hosts, by_label):
+    here, there = hosts
+    stranger = await run(there, "db", BLOG, {})
+    await run(here, "cron", SHOP | ({"compose.services": "cron:DB"} if by_label else {}), {NET: []})
+    if not by_label:
+        stopped = ContainerFacts("", labels=SHOP | {"com.docker.compose.service": "db"}, container="c")
+        await here.features.docker.ctx.container_names._describe([stopped])
+    assert await records(here, "db") == set()
+    assert await records(here, "db.blue") == ips(here, stranger)
+
+
+async def test_compose_down_releases_the_names_even_if_the_other_host_follows_later(hosts):
+    here, there = hosts
+    own, cron = await run(there, "db", SHOP, {}), await run(here, "cron", SHOP, {NET: []})
+    describe = here.features.docker.ctx.container_names._describe
+    await describe([ContainerFacts("", labels=SHOP, container="c")])
+    await stop(here, cron)
+    await describe([ContainerFacts("", container="c", removed=True)])
+    await stop(there, own)
+    stranger = await run(there, "db", BLOG, {})
+    await run(here, "cron", SHOP, {NET: []})
+    assert await records(here, "db") == ips(here, stranger)
+
+
+async def test_a_first_lookup_waits_for_the_callers_project(hosts, autojump_clock, nursery):
+    here, there = hosts
+    own = await run(there, "db", SHOP, {})
+    await run(here, "db", BLOG, {NET: ["db"]})
+    cron, replace = await run(here, "cron", {}, {NET: []}), msgspec.structs.replace
+    await amend.update(here, cron, lambda each: replace(each, labels_pending=True))
+
+    async def describe():
+        await trio.sleep(1)
+        await amend.update(here, cron, lambda each: replace(each, labels=here.endpoints[own].labels))
+
+    nursery.start_soon(describe)
+    assert await records(here, "db") == ips(here, own)
+
+
+@pytest.mark.parametrize("damage", [b"{", b"[1]", b'{"\xff": []}'])
+def test_a_damaged_file_of_names_is_ignored(tmp_path, damage):
+    (tmp_path / projectnames.FILE).write_bytes(damage)
+    names = projectnames.ProjectNames(bytes(16), str(tmp_path), lambda: None)
+    assert not names.reserved_for(("com.docker.compose.project=shop",))
+
+
+async def test_tasks_lists_starting_replicas_and_all_does_unless_they_are_a_service(hosts):
+    here, there = hosts
+    await run(here, "cron", SHOP, {NET: []})
+    ready, starting = [await run(host, "api", SHOP | BACKEND, {NET: ["api"]}) for host in hosts]
+    await amend.update(there, starting, lambda each: msgspec.structs.replace(each, health="starting"))
+    for name in ("all.api", "tasks.api", "all.api.blue", "tasks.api.blue.mesh.internal"):
+        assert await records(here, name, caller="api") == ips(here, ready, starting), name
+    await manage.create(here.features.services.ctx, ServiceRequest("blue", "api", ("80",), ("app=api",)))
+    assert await records(here, "all.api") == ips(here, ready)
+    assert await records(here, "tasks.api") == ips(here, ready, starting)
