@@ -8,7 +8,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshd.config import COMPOSE_DIR
-from tests.support.dockers import lab_up
+from tests.support.dockers import default, lab_up
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -86,18 +86,24 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
 
 
 @pytest.mark.remedy("compose-networks")
+@pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("network", ["{driver: meshd}", "{driver: meshd, ipam: {driver: meshd}}"])
 def test_a_project_with_driver_meshd_is_connected_after_the_advice(
-    lab: Lab, tmp_path: Path, network: str
+    lab: Lab, network: str, by_hand: bool
 ) -> None:
     one, two = lab.hosts
-    file = tmp_path / "compose.yaml"
-    compose = f"docker-compose -p wiki -f {file}"
+    if not by_hand and default() < 26:
+        pytest.skip("meshctl compose needs Compose 2")
+    compose = "env -C /opt/wiki docker-compose"  # each lab host has its own /opt
+
+    def write(name: str, text: str) -> None:
+        for host in lab.hosts:
+            sh(host, f"mkdir -p /opt/wiki; echo '{text}' >/opt/wiki/{name}")
 
     def status(host: Host) -> str:
         return host.meshctl("status").stdout
 
-    file.write_text(WIKI + network)
+    write("compose.yaml", WIKI + network)
     sh(one, f"{compose} up -d app")
     wait_for("host2 knows the endpoint", SOON_S, lambda: bool(two.get("endpoints")))
     advice = two.run(*compose.split(), "up", "-d", "db").stderr
@@ -109,11 +115,16 @@ def test_a_project_with_driver_meshd_is_connected_after_the_advice(
     assert "meshctl compose up" in advice
     assert "meshctl network create NAME, then meshctl docker create NAME" in advice
 
-    sh(one, "meshctl network create wiki")
-    two.wait_network("wiki")
-    file.write_text(WIKI + "{name: wiki, external: true}")
-    for host, service in ((one, "app"), (two, "db")):
-        sh(host, f"meshctl docker create wiki; {compose} down; {compose} up -d {service}")
+    if by_hand:
+        sh(one, "meshctl network create wiki")
+        two.wait_network("wiki")
+        write("compose.yaml", WIKI + "{name: wiki, external: true}")
+        for host, service in ((one, "app"), (two, "db")):
+            sh(host, f"meshctl docker create wiki; {compose} down; {compose} up -d {service}")
+    else:
+        write("placement.toml", 'default = "host1"\nservices.db = "host2"')
+        for host in (two, one):
+            sh(host, "cd /opt/wiki; meshctl compose up")
     ping = f"{compose} exec -T app ping -c1 -W1 db".split()
     wait_for("app reaches db", SOON_S, lambda: one.run(*ping).returncode == 0)
     wait_for(
