@@ -75,7 +75,7 @@ class Folder:
         self.host, self.project = host, project
 
     def run(self, line):
-        folder = f"/run/{self.project}"
+        folder = f"/var/run/{self.project}"  # /var/run is a symbolic link, which Compose does not resolve
         return self.host.run("sh", "-c", f"exec 2>&1; mkdir -p {folder}; cd {folder}; {line}", timeout=300)
 
     def __call__(self, line):
@@ -182,7 +182,7 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
 
     calls = "for i in $(seq 5000); do test -e /stop && break; wget -qO- api || echo lost; sleep .05; done"
     with ThreadPoolExecutor() as pool:
-        answers = pool.submit(first.inside, "web", calls)
+        answers = pool.submit(first.inside, "db", calls)
         try:
             assert "migrate did not complete" in second.refuses(f"VERSION=broken {UP}")
             write(folders, ".env", "VERSION=2")
@@ -190,7 +190,7 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
             place(folders, api=["host1", "host3"], migrate=["host1", "host3"])
             at_once(folders, UP)
         finally:
-            first.inside("web", "touch /stop")
+            first.inside("db", "touch /stop")
     assert {*answers.result().split()} == {"api1", "api2"}
     assert not second.containers()
 
@@ -305,3 +305,20 @@ def test_a_takeover_is_rolled_back_if_another_host_uses_the_subnet(folders):
 
     assert "of host3; the project runs on this host alone again" in first.refuses(UP)
     assert first.inside("filter", "cat /anonymous/b && wget -qO- upstream") == "upstream"
+
+
+def test_a_subnet_that_docker_holds_on_several_hosts_is_refused_before_anything_stops(folders):
+    first, second, _ = folders
+    network = "networks: {default: {driver: meshd, ipam: {driver: meshd, config: [{subnet: 172.30.7.0/24}]}}}"
+    write(folders, "compose.yaml", f"{HEAD}services: {{app: *server, db: *server}}\n{network}")
+    place(folders, db="host2")
+    first("docker compose up -d app")
+    second("docker compose up -d db")
+    running = second.containers()
+
+    assert "run docker compose down there" in second.refuses(UP)
+    assert second.containers() == running
+    first("docker compose down")
+    second(UP)
+    first(UP)
+    first.inside("app", "wget -qO- db")

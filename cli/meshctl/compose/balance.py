@@ -22,13 +22,14 @@ def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balan
     ``config`` is the Compose service, and ``image`` its image's configuration. With ``publish``, the meshd
     service takes over the published ports, so that they stay open while a replica is replaced.
     """
-    words, kept, entries = given.split(), [], config.get("ports", ())
+    words, kept, entries = [*filter(_ports, given.split())], [], config.get("ports", ())
     declared = [f"{each['target']}/{each.get('protocol', 'tcp')}" for each in entries]
     exposed = sorted(image.get("ExposedPorts") or (), key=lambda text: (len(text), text))
     for text in (*declared, *map(str, config.get("expose", ())), *exposed):
         if not any(_ports(text) & _ports(word) for word in words):
             words.append(text if "/" in text else f"{text}/tcp")
     ports = [port for word in words for port in _ports(word)]
+    words += (word for word in given.split() if not _ports(word))
     for entry, target in zip(entries, declared, strict=True):
         port, address = str(entry.get("published", "")), entry.get("host_ip", "")
         if publish and port.isdigit() and int(port) and entry.get("mode") != "host":

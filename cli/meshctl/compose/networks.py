@@ -133,7 +133,7 @@ def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:
         made: Record = client.post("networks", body=network.request)[1]
         return made
     existing = find(client, network.request["name"])
-    if not hosts <= former_hosts(existing):
+    if HOSTS_LABEL in network.request.get("labels", ()) and not hosts <= former_hosts(existing):
         labels = {HOSTS_LABEL: listed(hosts | former_hosts(existing))}
         client.patch("networks", network.request["name"], body={"labels": labels})
     return existing

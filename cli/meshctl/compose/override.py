@@ -28,6 +28,7 @@ OVERRIDES = (
     "docker-compose.override.yaml",
 )
 MARK = "# Written by `meshctl compose up`, and removed by `meshctl compose down`. Do not edit it."
+WITHOUT_MESHD = "# To run the whole project on a machine without meshd, delete this file there."
 OPTIONS = "# Options: "
 NAMES_MAX_CHARS = 238  # the most that fits into an endpoint's label
 SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
@@ -40,16 +41,17 @@ def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> 
 
     An option that is not given keeps the value that it had in the last `up`.
     """
-    folder = Path(files[0]).parent.resolve() if files else Path.cwd()
+    # Like Compose, keep the symbolic links in the shell's path. Bind mounts would change otherwise.
+    shells = Path(os.environ.get("PWD", ""))
+    here = shells if shells.is_absolute() and shells.resolve() == Path.cwd() else Path.cwd()
+    folder = Path(os.path.normpath(here / files[0])).parent if files else here
     options: Record = {}
     for path in _loaders(folder):
         with contextlib.suppress(ValueError, IndexError, TypeError):
             options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
     for key, paths in (("files", files), ("env_files", env_files)):
         if paths:
-            options[key] = [
-                os.path.relpath(Path(one).parent.resolve() / Path(one).name, folder) for one in paths
-            ]
+            options[key] = [os.path.relpath(here / one, folder) for one in paths]
     if name:
         options["name"] = name
     env_files = tuple(options.get("env_files", ()))
@@ -98,7 +100,13 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
     if compose.env_files:
         include["env_file"] = compose.env_files
     # The loader hides any other override file. So it discards the main file, and includes all files in order.
-    lines = [MARK, OPTIONS + json.dumps(options), *(f"{each}: !reset {{}}" for each in SECTIONS), "---"]
+    lines = [
+        MARK,
+        OPTIONS + json.dumps(options),
+        WITHOUT_MESHD,
+        *(f"{each}: !reset {{}}" for each in SECTIONS),
+        "---",
+    ]
     lines += [f"name: {_json(project)}"] if options else []
     lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
     loader = compose.folder / (OVERRIDES[0] if _default_files(compose.folder) else BASES[0])

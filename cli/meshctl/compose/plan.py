@@ -189,7 +189,19 @@ def _check_docker(plan: Plan) -> None:
     """Raise Failed if Docker would refuse a step after the old containers have been stopped."""
     project, starting = plan.project, [plan.project.services[name] for name in plan.starting()]
     own = {each["name"] for each in plan.before.containers(plan.me) if each["service"] in project.services}
+    elsewhere = [host for host in plan.before.hosts if host != plan.me and plan.before.containers(host)]
     for network in plan.networks.values():
+        if (
+            elsewhere
+            and network.outdated.get("Driver") == "meshd"
+            and network.is_blocked()
+            and not network.existing
+        ):
+            raise Failed(
+                f"Docker's network {network.name} must be replaced, but {listed(elsewhere)} may still use its "
+                "subnet; nothing was changed",
+                "run docker compose down there, which keeps named volumes, and repeat this command",
+            )
         if network.outdated and (others := {*dockercli.users_of(network.outdated, None)} - own):
             raise Failed(
                 f"Docker's network {network.name} must be replaced, but {listed(others)} is on it too; "

@@ -102,6 +102,7 @@ class Compose(NamedTuple):
 
     def _argv(self, args: Iterable[str]) -> list[str]:
         return [
+            *("env", f"PWD={self.folder}"),
             *_program(),
             *(f"--file={each}" for each in self.files),
             *([f"--project-name={self.name}"] if self.name else []),

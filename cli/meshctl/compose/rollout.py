@@ -21,7 +21,10 @@ from meshctl.listing import Record
 from meshctl.report import note
 
 ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
-ELSEWHERE = "run meshctl compose up on that host too, and then here again; the started services keep running"
+ELSEWHERE = (
+    "run meshctl compose up on every host, under the same project name, or raise --timeout\n"
+    "the services that have started keep running; repeat this command to start the others"
+)
 
 
 @dataclass
@@ -62,7 +65,7 @@ class Rollout:
         _remove([each for each in plan.leaving() if each not in replicas])
         if kept := sorted(stopped.intersection(plan.local())):
             # Unlike a removal, this passes anonymous volumes on to the new containers.
-            self.compose.run("up", "--no-start", "--no-deps", "--force-recreate", *kept)
+            self.compose.run("up", "--no-start", "--force-recreate", *kept)
         try:
             self._start_in_order()
         finally:
@@ -119,7 +122,7 @@ class Rollout:
         made = {each.name: self._create(each) for each in wanted if not each.is_blocked()}
         outdated = {each.outdated["Id"] for each in wanted if each.outdated}
         present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
-        stopped = present if outdated else set()
+        stopped, added = present if outdated else set(), []
         try:
             if stopped:
                 note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
@@ -127,14 +130,17 @@ class Rollout:
             if outdated:
                 dockercli.output(None, "network", "rm", *outdated)
             made |= {each.name: self._create(each) for each in wanted if each.is_blocked()}
+            for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
+                dockercli.create_network(made[name], None, name)
+                added.append(name)
         except Failed as error:
             running = sorted(stopped & plan.before.running(plan.me))
             if not running or override.part_path(plan.project.name).exists():
                 raise
+            if added:
+                dockercli.output(None, "network", "rm", *added)
             self.original.run("up", "--detach", "--force-recreate", *running)
             raise Failed(f"{error.what}; the project runs on this host alone again", error.hint) from None
-        for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
-            dockercli.create_network(made[name], None, name)
         return stopped
 
     def _create(self, network: Network) -> Record:
@@ -224,7 +230,7 @@ class Rollout:
         forced = {*names}.intersection(self.recreate)
         replicas = [each for each in live if self.drain and self._has_other_replicas(each["service"])]
         if replicas:
-            changing = self.compose.output("up", "--dry-run", "--no-start", "--no-deps", *names, errors=True)
+            changing = self.compose.output("up", "--dry-run", "--no-start", *names, errors=True)
             touched = {
                 word for line in changing.splitlines() if "Running" not in line for word in line.split()
             }
@@ -235,9 +241,11 @@ class Rollout:
             if restarted:
                 self.compose.run("stop", *sorted(restarted))
             if forced:
-                self.compose.run("up", "--detach", "--no-deps", "--force-recreate", *sorted(forced))
-            if others := sorted({*names} - forced):
-                self.compose.run("up", "--detach", "--no-deps", *others)
+                self.compose.run("up", "--no-start", "--force-recreate", *sorted(forced))
+            # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with
+            # it, the next plain `up` would take that container for outdated.
+            self.compose.run("up", "--no-start", *names)
+            self.compose.run("up", "--detach", "--no-deps", "--no-recreate", *names)
         self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
         remaining = {each["id"] for each in self._survey().containers(plan.me)}
         return restarted | {each["service"] for each in live if each["id"] not in remaining}

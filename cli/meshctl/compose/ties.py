@@ -27,12 +27,11 @@ class Tie(NamedTuple):
     def holds(self, hosts: Hosts) -> bool:
         """Return whether a placement respects the tie."""
         used = frozenset().union(*(hosts[each] for each in self.services))
-        if self.holders and self.store:
-            # Replicas never shared an anonymous volume, so one of them may go.
-            return (
-                bool(self.holders & used) if self.store.kind == "anonymous volume" else self.holders <= used
-            )
-        return len(used) == 1 if self.single else used == hosts[self.services[1]]
+        if not (self.holders and self.store):
+            return len(used) == 1 if self.single else used == hosts[self.services[1]]
+        if self.store.kind == "anonymous volume":  # replicas never shared it, so one of them may go
+            return bool(self.holders & used)
+        return self.holders <= used if self.store.written_at else used <= self.holders
 
 
 def of_stores(stores: Sequence[Store]) -> Iterator[Tie]:

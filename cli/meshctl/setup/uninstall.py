@@ -20,6 +20,7 @@ STATE = (
     "etc/meshd",
     "etc/meshd-kubernetes",
     "var/lib/meshd",
+    "var/lib/meshd-compose",
     "run/meshd",
     "opt/cni/bin/meshd",
     "etc/cni/net.d/10-meshd.conflist",

@@ -1,0 +1,231 @@
+"""Which placements `meshctl compose up` refuses, given a project and the hosts' answers."""
+
+import random
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from meshctl import dockercli
+from meshctl.compose import networks, placement, plan
+from meshctl.compose.placement import Placement
+from meshctl.compose.project import COMPLETED, STARTED, Project
+from meshctl.errors import Failed, NotFound
+
+HOSTS = ("host1", "host2", "host3")
+FOLDER = Path("/nonexistent/shop")
+VOLUMES = {
+    "rows": {"name": "shop_rows"},
+    "nas": {"name": "shop_nas", "driver_opts": {"type": "nfs", "device": ":/shop"}},
+    "bound": {"name": "shop_bound", "driver_opts": {"type": "none", "o": "bind", "device": "/srv/media"}},
+}
+NETWORKS = {"default": {"name": "shop_default"}, "proxy": {"name": "proxy", "external": True}}
+
+
+class Daemon:
+    """Knows no network, and answers a survey with what the test gives for each host."""
+
+    def __init__(self, answers):
+        empty = {"error": "", "containers": [], "volumes": [], "data": []}
+        self.hosts = [{"host": host} | empty | answers.get(host, {}) for host in HOSTS]
+
+    def for_all_hosts(self):
+        return self
+
+    def get(self, route, *_, **__):
+        if route == "networks":
+            raise NotFound("no such network")
+        return {"hosts": self.hosts}
+
+
+@pytest.fixture(autouse=True)
+def empty_docker(monkeypatch):
+    monkeypatch.setattr(dockercli, "output", lambda *_: "")
+    for module in (plan, networks):
+        monkeypatch.setattr(module, "inspect", lambda *_: {})
+
+
+def mounting(source, *, read_only=False, target="/data"):
+    kind, source = ("volume", source) if source in VOLUMES else ("bind", str(FOLDER / source))
+    return {"volumes": [{"type": kind, "source": source, "target": target, "read_only": read_only}]}
+
+
+def having(source, state="running"):
+    mounts = [{"source": source, "target": "/data"}]
+    return {
+        "containers": [{"name": "b-1", "service": "b", "state": state, "mounts": mounts}],
+        "volumes": [source],
+    }
+
+
+def make(services, hosts, *, me="host2", per_host=(), copied=(), **answers):
+    configs = {name: {"networks": {"default": None}} | config for name, config in services.items()}
+    project = Project("shop", FOLDER, configs, NETWORKS, VOLUMES, frozenset(services))
+    return plan.make(Daemon(answers), me, project, Placement("host1", False, per_host, hosts), copied)
+
+
+def advised(error):
+    """Return the [services] table in a refusal's hint."""
+    assert "works" in error.hint
+    return tomllib.loads("\n".join(line for line in error.hint.splitlines() if line[1:4] == " = "))
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "reason"),
+    [
+        (mounting("rows"), mounting("rows"), "volume rows would be split"),
+        (mounting("rows"), mounting("rows", read_only=True), "volume rows would be split"),
+        (mounting("media/"), mounting("x/../media"), "folder ./media would be split"),
+        (mounting("media", read_only=True), mounting("media/new"), "folder ./media/new would be split"),
+        (mounting("bound"), mounting("/srv/media/films", read_only=True), "volume bound would be split"),
+        (mounting("/run/postgresql"), mounting("/run/postgresql"), "would be split"),
+        ({"network_mode": "service:b"}, {}, "network_mode"),
+        ({"network_mode": "container:vpn"}, {"container_name": "vpn"}, "network_mode"),
+        ({"pid": "service:b"}, {}, "pid"),
+        ({"ipc": "container:shop-b-1"}, {}, "ipc"),
+        ({"volumes_from": ["b:ro"]}, {}, "volumes_from"),
+        ({"build": {"additional_contexts": {"base": "service:b"}}}, {}, "additional_contexts"),
+        ({"depends_on": {"b": {"condition": COMPLETED}}}, {}, "job b"),
+        (
+            {"depends_on": {"b": {"condition": STARTED}}, "network_mode": "host"},
+            {"network_mode": "host"},
+            "ends at its host",
+        ),
+        (
+            {"depends_on": {"b": {"condition": STARTED}}, "networks": {"proxy": None}},
+            {"networks": {"proxy": None}},
+            "proxy",
+        ),
+    ],
+)
+def test_tied_services_are_refused_on_different_hosts_with_a_placement_that_works(a, b, reason):
+    with pytest.raises(Failed, match=f"{reason}.*a is placed on host1; b is placed on host2") as refusal:
+        make({"a": a, "b": b}, {"b": "host2"})
+    assert advised(refusal.value) == {"a": "host2", "b": "host2"}
+
+
+@pytest.mark.parametrize(
+    ("config", "per_host"),
+    [
+        (mounting("rows", read_only=True), ()),
+        (mounting("nas"), ()),
+        (mounting("/var/run/docker.sock"), ()),
+        (mounting("/etc/localtime"), ()),
+        (mounting("rows"), ("rows",)),
+        (mounting("rows"), ("shop_rows",)),
+        (mounting("cache"), ("cache/",)),
+    ],
+)
+def test_mounts_without_shared_data_may_be_on_several_hosts(config, per_host):
+    assert make({"a": config, "b": config}, {"b": HOSTS}, per_host=per_host).starting() == ["b"]
+
+
+@pytest.mark.parametrize("config", [mounting("rows"), {"mac_address": "02:00:00:00:00:01"}])
+def test_data_and_fixed_addresses_cannot_be_replicated(config):
+    with pytest.raises(Failed, match="b is placed on host1, host2, host3"):
+        make({"b": config}, {"b": HOSTS})
+
+
+def test_the_advice_for_a_job_keeps_the_replicas():
+    with pytest.raises(Failed) as refusal:
+        make({"a": {"depends_on": {"b": {"condition": COMPLETED}}}, "b": {}}, {"a": HOSTS})
+    assert advised(refusal.value) == {"a": [*HOSTS], "b": [*HOSTS]}
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_advised_placement_is_accepted(seed):
+    rng, names = random.Random(seed), "abcdefg"
+    services = {"a": mounting("rows"), "b": mounting("rows")}
+    for name in names[2:]:
+        other = rng.choice([*services])
+        job = {"depends_on": {other: {"condition": COMPLETED}}}
+        services[name] = rng.choice([{}, job, job, {"pid": f"service:{other}"}, mounting("media")])
+    hosts = {name: rng.sample(HOSTS, rng.randint(1, 2)) for name in rng.sample(names, 7)} | {"b": "host2"}
+    services = dict(rng.sample([*services.items()], len(services)))
+    with pytest.raises(Failed) as refusal:
+        make(services, hosts, host3=having("shop_rows"))
+    assert "b" in make(services, advised(refusal.value), me="host3", host3=having("shop_rows")).starting()
+
+
+@pytest.mark.parametrize("me", HOSTS)
+@pytest.mark.parametrize(
+    ("config", "answers"),
+    [
+        (mounting("rows"), {"host3": having("shop_rows", "exited"), "host2": having("shop_rows", "created")}),
+        (mounting("rows"), {"host3": {"volumes": ["shop_rows"]}}),
+        (mounting("rows", read_only=True), {"host3": {"volumes": ["shop_rows"]}}),
+        (mounting("media"), {"host3": {"data": ["./media"]}}),
+        (mounting("media"), {"host3": having("./media"), "host2": {"data": ["./media"]}}),
+        ({}, {"host3": having("f" * 64)}),
+    ],
+)
+def test_every_host_refuses_to_move_a_service_away_from_its_data(config, answers, me):
+    with pytest.raises(Failed, match="is on host3") as refusal:
+        make({"b": config}, {"b": "host2"}, me=me, **answers)
+    assert advised(refusal.value) == {"b": "host3"}
+
+
+def test_each_replica_needs_a_copy_of_a_read_only_volume():
+    services, copy = {"b": mounting("rows", read_only=True)}, {"volumes": ["shop_rows"]}
+    assert make(services, {"b": HOSTS[:2]}, host1=copy, host2=copy, host3=copy).starting() == ["b"]
+    with pytest.raises(Failed, match="is on host1"):
+        make(services, {"b": HOSTS[:2]}, host1=copy)
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [{"host1": {"data": ["shop_rows"]}}, {"host1": {"volumes": ["shop_rows"]}, "host2": having("shop_rows")}],
+)
+def test_a_deleted_volume_or_an_old_copy_does_not_hold_a_service_back(answers):
+    assert make({"b": mounting("rows")}, {"b": "host2"}, **answers).starting() == ["b"]
+
+
+def test_a_data_folder_without_a_container_is_noticed_on_its_own_host(tmp_path):
+    services = {"b": mounting(tmp_path, target="/var/lib/postgresql/data")}
+    assert make(services, {"b": "host2"}, me="host1").starting() == []
+    (tmp_path / "PG_VERSION").touch()
+    with pytest.raises(Failed, match="is on host1"):
+        make(services, {"b": "host2"}, me="host1")
+
+
+def test_a_silent_host_of_the_project_stops_only_a_start_without_data(capsys):
+    arguments, silent = ({"b": mounting("rows")}, {"b": "host2"}), {"error": "it is unreachable"}
+    with pytest.raises(Failed, match=r"host1 cannot be asked.*may have the data of volume rows"):
+        make(*arguments, host1=silent)
+    make(*arguments, host1=silent, host2=having("shop_rows"))
+    make(*arguments, host1=silent, host2={"volumes": ["shop_rows"]}, copied=["rows"])
+    make(*arguments, host3=silent)
+    assert capsys.readouterr().err.startswith("warning: host3 cannot be asked")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "more", "hint"),
+    [
+        ({"webb": "host2"}, {}, "did you mean web?"),
+        ({"web": "hots2"}, {}, "did you mean host2?"),
+        ({"per_host": ("rows",)}, {}, "to the top of the file"),
+        ({}, {"per_host": ("row",)}, "did you mean rows?"),
+        ({}, {"copied": ("web",)}, "choose from: rows"),
+    ],
+)
+def test_unknown_names_are_refused(hosts, more, hint):
+    with pytest.raises(Failed, match="names an unknown") as refusal:
+        make({"web": mounting("rows")}, hosts, **more)
+    assert hint in refusal.value.hint
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"", "default"),
+        (b"default: host1", "line 1"),
+        (b'default = "host1"\ndb = "host2"', "unknown field `db`"),
+        (b'default = "host1"\nencrypted = "no"', "encrypted"),
+        (b'default = "host1"\n[services]\ndb = []', "gives db no host"),
+        ('default = "host1"'.encode("utf-16"), "not UTF-8"),
+    ],
+)
+def test_an_invalid_placement_file_is_refused(tmp_path, content, reason):
+    (tmp_path / "placement.toml").write_bytes(content)
+    with pytest.raises(Failed, match=f"toml .*{reason}"):
+        placement.read(tmp_path / "placement.toml", "host1")
