@@ -19,8 +19,10 @@ from meshctl.lab import wires
 
 GUIDE = manual.sections((ROOT / "docs/start/compose.md").read_text())
 ADDITIONS = manual.sections((ROOT / "docs/start/compose-additions.md").read_text())
+BY_HAND = manual.sections((ROOT / "docs/start/compose-by-hand.md").read_text())
 FOLDER = "/opt/shop"
 PACKAGES = ("docker.io", "docker-compose", "openssl", "openssh-server", "rsync")
+ORIGINAL = textwrap.dedent("".join(re.findall(r"(?m)^    .*\n", GUIDE["The application"])))
 ENV = "DB_PASSWORD=secret\nVERSION=1"  # some editors write no final newline
 SITE_CONF = "server { listen 80; location / { proxy_pass http://api:8000; } }\n"
 ONLY_ON = {"traefik:v3.7": "host2", "prom/prometheus": "host3"}  # large images that only one host needs
@@ -48,6 +50,7 @@ class Shop:
         self.has_additions = False
         self.database_host = "host1"
         self.figures: list[str] = []
+        self.pages = GUIDE | (BY_HAND if docker == 20 else ADDITIONS)  # the sections to type, by heading
         self._docker = docker
         self._customers = Customers(wires.lan_namespace(lan.id))
 
@@ -75,9 +78,9 @@ class Shop:
         assert downtime or not tally.failures, "\n".join([self.figures[-1], *tally.failures[:20]])
 
     def follow(self, heading: str, *, downtime: bool = False) -> None:
-        """Type a section of either page under a steady client."""
+        """Type a section of the manual under a steady client."""
         with self.serving(heading, downtime=downtime):
-            manual.follow((GUIDE | ADDITIONS)[heading], self.shell)
+            manual.follow(self.pages[heading], self.shell)
 
     def use_additions(self) -> None:
         """From now on, also call over HTTPS, and check the replica, the cache and Prometheus."""
@@ -170,8 +173,7 @@ def on_one_host(package: Path, next_package: Path, docker: int, scratch: Path) -
             host.write("/root/.ssh/authorized_keys", key)
             host.put(package, "/root/meshd.deb")
             host.put(next_package, "/root/meshd-new.deb")
-        original = textwrap.dedent("".join(re.findall(r"(?m)^    .*\n", GUIDE["The application"])))
-        for name, text in {"compose.yaml": original, ".env": ENV, "site.conf": SITE_CONF}.items():
+        for name, text in {"compose.yaml": ORIGINAL, ".env": ENV, "site.conf": SITE_CONF}.items():
             first.write(f"{FOLDER}/{name}", text)
         try:
             started = shop.shell(first.name, "docker compose up -d")

@@ -1,4 +1,4 @@
-"""docs/start/compose.md and docs/start/compose-additions.md, typed as printed on three hosts booted by systemd, under a steady client.
+"""The Compose guides in docs/start, typed as printed on three hosts booted by systemd, under a steady client.
 No confirmed order may be lost, and requests may fail only where the guide announces downtime."""
 
 import re
@@ -7,19 +7,28 @@ import manual
 import pytest
 from booted import BootedHost
 from bootedmesh import NEXT, VERSION, has_version
-from movedshop import GUIDE, Shop, on_one_host
+from movedshop import BY_HAND, GUIDE, ORIGINAL, Shop, on_one_host
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 
 
-def move_onto_meshd(shop: Shop) -> None:
-    preparation, switch = GUIDE["Move onto meshd"].split("### 3. Switch over")
-    with shop.serving("Form a cluster and change the file"):
-        manual.follow(preparation, shop.shell)
+def form_a_cluster(shop: Shop) -> None:
+    shop.follow("Form a cluster")
+
+
+def place_the_services(shop: Shop) -> None:
+    shop.follow("Place the services")
+
+
+def prepare_by_hand(shop: Shop) -> None:
+    shop.follow("Prepare the hosts")
+
+
+def switch_over(shop: Shop) -> None:
     with shop.serving("Switch over", downtime=True):
-        manual.follow(switch, shop.shell)
+        manual.follow(shop.pages["Switch over"], shop.shell)
         shop.on_meshd = True
-    assert "shop_default" not in shop.hosts[0].sh("docker network ls")
+    assert "shop" not in shop.hosts[0].sh("docker network ls --filter driver=bridge")
 
 
 def add_additions(shop: Shop) -> None:
@@ -30,10 +39,23 @@ def add_additions(shop: Shop) -> None:
 
 def update_the_application(shop: Shop) -> None:
     shop.follow("Update the application")
+    assert all("shop-api:2" in host.sh("docker ps") for host in shop.hosts[:2])
 
 
 def roll_back_a_failed_migration(shop: Shop) -> None:
-    choose, *_, update, _check = (line for _, line, _ in manual.steps(GUIDE["Update the application"]))
+    choose, *_, update = (line for _, line, _ in manual.steps(GUIDE["Update the application"]))
+    with shop.serving("A failed migration and its rollback"):
+        running = shop.hosts[0].sh("docker ps --quiet")
+        failed = shop.shell("host1", f"{choose.replace('=2', '=broken')} && {update}")
+        assert failed.returncode != 0
+        assert "migrate did not complete" in failed.stdout
+        done = shop.shell("host1", f"{choose} && {update}")
+        assert done.returncode == 0, done.stdout
+        assert shop.hosts[0].sh("docker ps --quiet") == running
+
+
+def roll_back_a_failed_migration_by_hand(shop: Shop) -> None:
+    choose, *_, update = (line for _, line, _ in manual.steps(BY_HAND["Update the application"]))
     with shop.serving("A failed migration and its rollback"):
         assert shop.shell("host1", f"{choose.replace('=2', '=broken')} && {update}").returncode != 0
         assert "shop-api:broken" not in shop.hosts[0].sh("docker ps")
@@ -57,6 +79,12 @@ def move_services(shop: Shop) -> None:
         manual.follow(without_data, shop.shell)
     assert "shop-api" not in shop.hosts[1].sh("docker ps --all")
     assert "shop-api:2" in shop.hosts[2].sh("docker ps")
+
+
+def move_the_database_by_hand(shop: Shop) -> None:
+    shop.database_host = "host2"
+    shop.follow("Move a service to another host", downtime=True)
+    assert "postgres" not in shop.hosts[0].sh("docker ps --all")
 
 
 def back_up(shop: Shop) -> None:
@@ -91,26 +119,38 @@ def remove_additions(shop: Shop) -> None:
 
 def remove_meshd(shop: Shop) -> None:
     shop.on_meshd, shop.database_host = False, "host1"
-    way_back, removal = GUIDE["Remove meshd"].split("The shop no longer uses meshd.")
-    with shop.serving("Return to one host", downtime=True):
-        manual.follow(way_back, shop.shell)
-    with shop.serving("Remove meshd"):
-        manual.follow(removal, shop.shell)
+    shop.follow("Return to one host", downtime=True)
+    assert shop.shell("host1", "cat compose.yaml").stdout == ORIGINAL
+    shop.follow("Remove meshd")
     for host in shop.hosts:
         assert "meshd" not in host.sh("docker network ls; nft list ruleset; ls /etc /var/lib")
 
 
-MAINTENANCE = (update_the_application, roll_back_a_failed_migration, update_meshd, move_services, back_up)
-PLAIN = (move_onto_meshd, *MAINTENANCE, remove_meshd)
-WITH_ADDITIONS = (
-    move_onto_meshd,
+WITH_COMPOSE_1 = (
+    form_a_cluster,
+    prepare_by_hand,
+    switch_over,
+    update_the_application,
+    roll_back_a_failed_migration_by_hand,
+    update_meshd,
+    move_the_database_by_hand,
+    remove_meshd,
+)
+WITH_MESHCTL = (
+    form_a_cluster,
+    place_the_services,
+    switch_over,
     add_additions,
-    *MAINTENANCE,
+    update_the_application,
+    roll_back_a_failed_migration,
+    update_meshd,
+    move_services,
+    back_up,
     restart_and_reboot,
     remove_additions,
     remove_meshd,
 )
-TASKS = {20: PLAIN, 26: WITH_ADDITIONS, 28: WITH_ADDITIONS}
+TASKS = {20: WITH_COMPOSE_1, 26: WITH_MESHCTL, 28: WITH_MESHCTL}
 
 
 @pytest.mark.parametrize("docker", TASKS)
