@@ -322,3 +322,30 @@ def test_a_subnet_that_docker_holds_on_several_hosts_is_refused_before_anything_
     second(UP)
     first(UP)
     first.inside("app", "wget -qO- db")
+
+
+def test_optional_dependencies_and_restarts_work_as_in_compose(folders):
+    first = folders[0]
+    services = """
+services:
+  db: {<<: *server, environment: [SAYS]}
+  cache: *server
+  app:
+    <<: *server
+    depends_on:
+      db: {condition: service_started, restart: true}
+      cache: {condition: service_started, required: false}
+"""
+    write(folders, "compose.yaml", HEAD + services)
+    place(folders, cache="host2")
+    up, started = (
+        "meshctl compose up --timeout 2s",
+        f"docker inspect -f {{{{.State.StartedAt}}}} {first.project}-app-1",
+    )
+    first(up)
+    before = first(started)
+    first(up)
+    assert first(started) == before
+    first(f"SAYS=new {up}")
+    assert first(started) != before
+    assert first.inside("app", "wget -qO- db") == "new"

@@ -198,8 +198,8 @@ def _check_docker(plan: Plan) -> None:
             and not network.existing
         ):
             raise Failed(
-                f"Docker's network {network.name} must be replaced, but {listed(elsewhere)} may still use its "
-                "subnet; nothing was changed",
+                f"Docker's network {network.name} must be replaced, but {listed(elsewhere)} may still use "
+                "its subnet; nothing was changed",
                 "run docker compose down there, which keeps named volumes, and repeat this command",
             )
         if network.outdated and (others := {*dockercli.users_of(network.outdated, None)} - own):

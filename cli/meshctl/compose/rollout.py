@@ -1,4 +1,4 @@
-"""Carries out a plan: sets up the networks, and starts this host's services in the order of depends_on."""
+"""Carries out a plan: starts and updates this host's services in the order of depends_on."""
 
 import contextlib
 import json
@@ -9,22 +9,15 @@ from pathlib import Path
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose import balance, networks, override, survey, waiting
-from meshctl.compose.networks import Network
+from meshctl.compose import balance, override, survey, takeover, waiting
 from meshctl.compose.placement import listed
 from meshctl.compose.plan import Plan, balancing
 from meshctl.compose.project import Compose, inspect
 from meshctl.compose.survey import LIVE, Survey
-from meshctl.compose.waiting import Waiter
+from meshctl.compose.waiting import ELSEWHERE, Waiter
 from meshctl.errors import CommandError, Failed
 from meshctl.listing import Record
 from meshctl.report import note
-
-ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
-ELSEWHERE = (
-    "run meshctl compose up on every host, under the same project name, or raise --timeout\n"
-    "the services that have started keep running; repeat this command to start the others"
-)
 
 
 @dataclass
@@ -58,7 +51,7 @@ class Rollout:
         with self._draft(part) as draft:
             draft.config()  # any error shows before a container is stopped
         self._note_data(plan.before)
-        stopped = self._set_up_networks()
+        stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.install(self.original, options, plan.project.name, part)
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
         replicas = [each for each in plan.leaving() if not stopped and plan.wants_balancing(each["service"])]
@@ -74,7 +67,7 @@ class Rollout:
         with waiting.drained(self.client, plan, replicas if self.drain else [], self.timeout):
             _remove(replicas)
         # A port cannot be published on all hosts while the project's old container has it on one of them.
-        if not self._hosts_to_take_over():
+        if not takeover.remaining_hosts(self.client, plan):
             self._wait_until_balanced(plan.starting(), healthy=False)
 
     def _survey(self, hosts: Collection[str] = ()) -> Survey:
@@ -115,67 +108,6 @@ class Rollout:
         ]
         if not now.hosts[plan.me]["error"]:
             override.save(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
-
-    def _set_up_networks(self) -> set[str]:
-        """Create the networks in the cluster and in Docker. Return the services that had to be stopped."""
-        plan, wanted = self.plan, self.plan.networks.values()
-        made = {each.name: self._create(each) for each in wanted if not each.is_blocked()}
-        outdated = {each.outdated["Id"] for each in wanted if each.outdated}
-        present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
-        stopped, added = present if outdated else set(), []
-        try:
-            if stopped:
-                note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
-                self.original.run("stop", *sorted(stopped))
-            if outdated:
-                dockercli.output(None, "network", "rm", *outdated)
-            made |= {each.name: self._create(each) for each in wanted if each.is_blocked()}
-            for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
-                dockercli.create_network(made[name], None, name)
-                added.append(name)
-        except Failed as error:
-            running = sorted(stopped & plan.before.running(plan.me))
-            if not running or override.part_path(plan.project.name).exists():
-                raise
-            if added:
-                dockercli.output(None, "network", "rm", *added)
-            self.original.run("up", "--detach", "--force-recreate", *running)
-            raise Failed(f"{error.what}; the project runs on this host alone again", error.hint) from None
-        return stopped
-
-    def _create(self, network: Network) -> Record:
-        """Create a cluster network. If the project's old network has its subnet, wait for that host."""
-        waiter, routes = Waiter(self.timeout, ELSEWHERE), None
-        while True:
-            try:
-                return networks.ensure(self.client, network, self.plan.placement.all_hosts())
-            except Failed as error:
-                if "overlaps" not in error.what:
-                    raise
-                if hosts := [
-                    host for host in self._hosts_to_take_over() if error.what.endswith(f" of {host}")
-                ]:
-                    routes = Waiter(ROUTES_S, "")
-                    goal = f"meshctl compose up on {hosts[0]}, whose containers have its subnet"
-                    waiter.pause([f"network {network.name} waits for {goal}"])
-                elif routes and not routes.is_over():
-                    routes.pause([])
-                else:
-                    raise Failed(
-                        f"network {network.name} cannot be created: {error.what}",
-                        "free the subnet and wait half a minute, or choose another in an override file",
-                    ) from None
-
-    def _hosts_to_take_over(self) -> list[str]:
-        """Return the other hosts on which the project is still on Docker's own networks."""
-        plan, names = self.plan, {each.name for each in self.plan.networks.values()}
-        now = self._survey([host for host in plan.before.hosts if plan.before.containers(host)])
-        return [
-            host
-            for host in sorted(now.hosts.keys() - {plan.me})
-            if any(names.intersection(each["networks"]) for each in now.containers(host))
-            if not any(each["meshd"] for each in now.containers(host))
-        ]
 
     def _start_in_order(self) -> None:
         plan, pending, updated = self.plan, self.plan.starting(), set[str]()

@@ -17,6 +17,10 @@ from meshctl.report import note, warn
 POLL_S = 0.5
 DRAIN_S = 60.0  # the longest wait for a drained replica's connections to end
 TURN_S = 1.0  # far longer than the news of a drained replica takes to reach the other hosts
+ELSEWHERE = (
+    "run meshctl compose up on every host, under the same project name, or raise --timeout\n"
+    "the services that have started keep running; repeat this command to start the others"
+)
 GOALS = {STARTED: "start", HEALTHY: "become healthy", COMPLETED: "complete"}
 
 

@@ -1,0 +1,81 @@
+"""Creates a project's networks, in place of those that Compose created while it ran on one host."""
+
+from meshctl import dockercli
+from meshctl.client import Client
+from meshctl.compose import networks, override, survey
+from meshctl.compose.networks import Network
+from meshctl.compose.placement import listed
+from meshctl.compose.plan import Plan
+from meshctl.compose.project import Compose
+from meshctl.compose.waiting import ELSEWHERE, Waiter
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import note
+
+ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
+
+
+def set_up_networks(client: Client, original: Compose, plan: Plan, timeout: float) -> set[str]:
+    """Create the networks in the cluster and in Docker. Return the services that had to be stopped."""
+    wanted = plan.networks.values()
+    made = {each.name: _create(client, plan, each, timeout) for each in wanted if not each.is_blocked()}
+    outdated = {each.outdated["Id"] for each in wanted if each.outdated}
+    present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
+    stopped, added = present if outdated else set(), []
+    try:
+        if stopped:
+            note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
+            original.run("stop", *sorted(stopped))
+        if outdated:
+            dockercli.output(None, "network", "rm", *outdated)
+        made |= {each.name: _create(client, plan, each, timeout) for each in wanted if each.is_blocked()}
+        for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
+            dockercli.create_network(made[name], None, name)
+            added.append(name)
+    except Failed as error:
+        running = sorted(stopped & plan.before.running(plan.me))
+        if not running or override.part_path(plan.project.name).exists():
+            raise
+        if added:
+            dockercli.output(None, "network", "rm", *added)
+        original.run("up", "--detach", "--force-recreate", *running)
+        raise Failed(f"{error.what}; the project runs on this host alone again", error.hint) from None
+    return stopped
+
+
+def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Record:
+    """Create a cluster network. If the project's old network has its subnet, wait for that host."""
+    waiter, routes = Waiter(timeout, ELSEWHERE), None
+    while True:
+        try:
+            return networks.ensure(client, network, plan.placement.all_hosts())
+        except Failed as error:
+            if "overlaps" not in error.what:
+                raise
+            if hosts := [
+                host for host in remaining_hosts(client, plan) if error.what.endswith(f" of {host}")
+            ]:
+                routes = Waiter(ROUTES_S, "")
+                goal = f"meshctl compose up on {hosts[0]}, whose containers have its subnet"
+                waiter.pause([f"network {network.name} waits for {goal}"])
+            elif routes and not routes.is_over():
+                routes.pause([])
+            else:
+                raise Failed(
+                    f"network {network.name} cannot be created: {error.what}",
+                    "free the subnet and wait half a minute, or choose another in an override file",
+                ) from None
+
+
+def remaining_hosts(client: Client, plan: Plan) -> list[str]:
+    """Return the other hosts on which the project is still on Docker's own networks."""
+    names = {each.name for each in plan.networks.values()}
+    now = survey.take(
+        client, plan.project.name, hosts={plan.me, *filter(plan.before.containers, plan.before.hosts)}
+    )
+    return [
+        host
+        for host in sorted(now.hosts.keys() - {plan.me})
+        if any(names.intersection(each["networks"]) for each in now.containers(host))
+        if not any(each["meshd"] for each in now.containers(host))
+    ]
