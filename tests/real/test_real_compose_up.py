@@ -273,7 +273,7 @@ def test_a_plain_up_that_cannot_know_the_placement_starts_nothing(folders, obsta
     write(folders, "compose.yaml", HEAD + "services: {app: *server, db: *server}")
     place(folders, db="host2")
     assert "does not know the placement" in first(f"{obstacle} && {UP}")
-    first.refuses("docker compose up -d")
+    assert f"network {first.project}_default" in first.refuses("docker compose up -d")
     assert first.containers().keys() == {"app"}
 
     first("sed -i 's/$/:compose.override.yml/' .env || mv compose.override.yml compose.override.yaml")
