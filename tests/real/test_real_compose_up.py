@@ -163,6 +163,9 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
     write(folders, "compose.yaml", HEAD + SHOP)
     write(folders, ".env", "VERSION=1")
     place(folders, api=["host2", "host3"], migrate=["host2", "host3"])
+    first("docker run -d --name other -p 8080:80 busybox sleep 999")
+    assert "port 8080/tcp is taken on host1" in second.refuses(UP)
+    first("docker rm -f other")
 
     assert "migrate waits for db on host1 to become healthy" in second.refuses(
         "meshctl compose up --timeout 1s"
@@ -245,7 +248,7 @@ networks:
     write(folders, ".env", "WORD=one")
     place(folders, app="host2", sidecar="host2")
     first(f"{UP} --profile tools")
-    assert "does not know the placement" not in second(UP)
+    second(UP)
 
     assert first.containers().keys() == {"db", "tools"}
     assert second.inside("sidecar", "wget -qO- database").split() == ["rows"]
@@ -259,7 +262,7 @@ networks:
 
     write(folders, "compose.yaml", HEAD + main.replace("services:", "services:\n  added: *server"))
     assert "run-meshctl-compose-up" in second.refuses("docker compose up -d")
-    first("docker compose up -d")
+    first(UP)
     assert "added" in first.containers()
     assert "added" not in second.containers()
     assert second("meshctl compose down >/dev/null 2>&1 && cat compose.override.*") == own
@@ -268,16 +271,16 @@ networks:
 @pytest.mark.parametrize(
     "obstacle", ["echo COMPOSE_FILE=compose.yaml >.env", "echo 'services: {}' >compose.override.yml"]
 )
-def test_a_plain_up_that_cannot_know_the_placement_starts_nothing(folders, obstacle):
+def test_a_folder_in_which_a_plain_up_would_ignore_the_placement_is_refused(folders, obstacle):
     first = folders[0]
     write(folders, "compose.yaml", HEAD + "services: {app: *server, db: *server}")
     place(folders, db="host2")
-    assert "does not know the placement" in first(f"{obstacle} && {UP}")
-    assert f"network {first.project}_default" in first.refuses("docker compose up -d")
-    assert first.containers().keys() == {"app"}
+    hint = first.refuses(f"{obstacle} && {UP}").strip().rpartition(": ")[2]
+    assert not first.containers()
 
-    first("sed -i 's/$/:compose.override.yml/' .env || mv compose.override.yml compose.override.yaml")
-    assert "does not know the placement" not in first(f"{UP} && docker compose up -d")
+    first(hint.replace("set ", ">.env echo "))
+    first(f"{UP} && docker compose up -d")
+    assert first.containers().keys() == {"app"}
     first("meshctl compose down && docker compose up -d")
     assert first.containers().keys() == {"app", "db"}
 

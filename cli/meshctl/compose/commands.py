@@ -1,13 +1,15 @@
 """``meshctl compose up``, ``ps`` and ``down``."""
 
 import os
+import signal
 from collections.abc import Iterator, Mapping
+from graphlib import TopologicalSorter
 from typing import Any
 
 import click
 
 from meshctl import dockercli
-from meshctl.compose import override, placement, plan, survey, teardown, waiting
+from meshctl.compose import checks, override, placement, plan, survey, teardown, waiting
 from meshctl.compose.balance import Balanced
 from meshctl.compose.placement import listed
 from meshctl.compose.project import Compose
@@ -79,14 +81,18 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     client, me = ctx.obj.client, _host_name(ctx.obj, changing=not dry_run)
     command, options = _locate(ctx)
     placed = placement.read(command.folder / placement.FILE, me)
+    override.check_loadable(command)
     project = command.read()
     placement.check_names("--recreate", "service", flags["recreate"], project.services)
-    made = plan.make(client, me, project, placed, flags["copied"])
+    made = checks.make_plan(client, me, project, placed, flags["copied"])
     if dry_run:
         steps = [*_steps(made, plan.balancing(client, made))]
         ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
         return
     dockercli.check_dns(client)
+    for number in (signal.SIGHUP, signal.SIGTERM):  # like Ctrl-C, these must not leave a replica drained
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
     rollout = Rollout(client, command, made, timeout, not flags["no_drain"], flags["recreate"])
     rollout.run(options, build=flags["build"])
     said = f"{project.name} on {me}: {listed(made.starting()) or 'no service is placed here'}"
@@ -114,7 +120,9 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
     if (path := project.folder / placement.FILE).exists():
         placed = placement.read(path, me)
         for each in found:
-            if each["host"] not in placed.hosts(each["service"]):
+            if each["service"] not in project.services:
+                note(f"the project no longer has {each['service']}; remove {each['name']} on {each['host']}")
+            elif each["host"] not in placed.hosts(each["service"]):
                 note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
         found += [
             {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
@@ -171,10 +179,11 @@ def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
         ]
         yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
     if outdated := [each.name for each in made.networks.values() if each.outdated]:
-        yield f"recreate the containers with their volumes, to replace Docker's network {listed(outdated)}"
+        yield f"stop and recreate the containers, to replace Docker's network {listed(outdated)}"
     for each in made.leaving():
         yield f"remove container {each['name']}, and keep its volumes"
-    for name in made.starting():
+    order = TopologicalSorter({name: project.dependencies(name) for name in made.starting()}).static_order()
+    for name in (each for each in order if each in made.starting()):
         yield f"run {name}"
         for other, how in project.dependencies(name).items():
             if made.me not in hosts(other) and other in project.enabled:

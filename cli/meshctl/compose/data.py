@@ -52,22 +52,14 @@ class Store:
         """Return whether a container on the host may be writing to the store."""
         return any(each["state"] in LIVE for each in self.containers(survey, host))
 
-    def exists(self, survey: Survey, host: str) -> bool:
-        """Return whether a host has the volume. Hosts do not report folders, which are assumed to exist."""
-        return self.kind != "volume" or self.source in survey.hosts[host]["volumes"]
+    def copies(self, survey: Survey) -> set[str]:
+        """Return the hosts that have the volume, or have noted that they have the folder."""
+        key = "volumes" if self.kind == "volume" else "data"
+        return {host for host, answer in survey.hosts.items() if self.source in answer[key]}
 
     def holders(self, survey: Survey) -> set[str]:
-        """Return the hosts that have the current data, as far as is known.
-
-        A move leaves an old copy behind. So a container counts for more than a host's note that it once had
-        one, and that note for more than a volume's existence.
-        """
-        present = {host for host in survey.hosts if self.exists(survey, host)}
-        return (
-            {host for host in survey.hosts if self.containers(survey, host)}
-            or {host for host in present if self.source in survey.hosts[host]["data"]}
-            or (present if self.kind == "volume" else set())
-        )
+        """Return the hosts that may have the current data. Only a container tells it from an old copy."""
+        return {host for host in survey.hosts if self.containers(survey, host)} or self.copies(survey)
 
 
 def declared(project: Project) -> list[Store]:

@@ -56,7 +56,7 @@ def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> 
         options["name"] = name
     env_files = tuple(options.get("env_files", ()))
     chosen = options.get("files") or _listed_files(folder, env_files) or _default_files(folder)
-    own = tuple(each for each in chosen if folder / each not in _loaders(folder))
+    own = tuple(each for each in chosen if not _is_for_loader(folder / each))
     if not own:
         raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
     return Compose(folder, own, options.get("name"), env_files), options
@@ -80,15 +80,26 @@ def part(plan: Plan, balanced: Mapping[str, balance.Balanced]) -> str:
             lines.append(f"  {_json(name)}: !reset null")
     lines.append("networks:" if plan.networks else "")
     for key, network in plan.networks.items():
-        # A service that is added later belongs on the default host. It still uses the network's old key.
-        unplaced = network.name if plan.me == plan.placement.default else UNPLACED
-        lines.append(f"  {_json(key)}: !override {_json({'name': unplaced, 'external': True})}")
+        # A service that is added later has passed no check. It still uses the old key, and so cannot start.
+        lines.append(f"  {_json(key)}: !override {_json({'name': UNPLACED, 'external': True})}")
         lines.append(f"  {_json(f'{key}-meshd')}: {_json({'name': network.name, 'external': True})}")
     return "\n".join([*lines, ""])
 
 
+def check_loadable(compose: Compose) -> None:
+    """Raise Failed if a plain `docker compose up` would skip the loader, and so start all hosts' services."""
+    loader, listed = compose.folder / OVERRIDES[0], _listed_files(compose.folder, compose.env_files)
+    purpose = "which limits plain Compose commands to this host's services; nothing was changed"
+    if not _is_for_loader(loader):
+        hint = f"give your file the other name that Compose accepts: mv -n {OVERRIDES[0]} {OVERRIDES[1]}"
+        raise Failed(f"the name {loader.name} is needed for a generated file, {purpose}", hint)
+    if listed and compose.folder / listed[-1] != loader:
+        hint = f"set COMPOSE_FILE={':'.join([*compose.files, loader.name])}"
+        raise Failed(f"COMPOSE_FILE must end with the generated file {loader.name}, {purpose}", hint)
+
+
 def install(compose: Compose, options: Record, project: str, text: str) -> None:
-    """Write this host's part and the loader. Warn if plain `docker compose` commands do not use them."""
+    """Write this host's part and the loader."""
     # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
     empty = STATE / ".empty.yaml"
     save(empty, "services: {}\n")
@@ -109,24 +120,18 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
     ]
     lines += [f"name: {_json(project)}"] if options else []
     lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
-    loader = compose.folder / (OVERRIDES[0] if _default_files(compose.folder) else BASES[0])
-    if loader.exists() and loader not in _loaders(compose.folder):
-        advice = f"rename your {OVERRIDES[0]} to {OVERRIDES[1]}, and repeat this command"
-    else:
-        put(loader, "\n".join(lines).encode(), 0o644)
-        advice = f"if you set COMPOSE_FILE, add :{loader.name} to its end"
-    wanted = compose.with_file(part_path(project)).config()
-    with contextlib.suppress(Failed):
-        if compose._replace(files=(), name=None).config().get("services") == wanted.get("services"):
-            return
-    warn(f"a plain `docker compose up` does not know the placement here, so do not use it yet: {advice}")
+    has_main = _default_files(compose.folder) or _listed_files(compose.folder, compose.env_files)
+    put(compose.folder / (OVERRIDES[0] if has_main else BASES[0]), "\n".join(lines).encode(), 0o644)
+    if "files" in options:
+        warn("run plain `docker compose` commands without -f, or they also start the other hosts' services")
 
 
 def uninstall(compose: Compose, project: str) -> None:
     """Remove the files that ``install`` wrote."""
+    listed = [compose.folder / each for each in _listed_files(compose.folder, compose.env_files)]
     for path in (*_loaders(compose.folder), part_path(project)):
         path.unlink(missing_ok=True)
-        if path.name in _listed_files(compose.folder, compose.env_files):  # Compose fails without it
+        if path in listed:  # Compose fails without it
             path.write_text(f"{MARK}\nservices: {{}}\n")
 
 
@@ -177,6 +182,10 @@ def _json(value: object) -> str:
 def _loaders(folder: Path) -> list[Path]:
     paths = (folder / BASES[0], folder / OVERRIDES[0])
     return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
+
+
+def _is_for_loader(path: Path) -> bool:
+    return path in _loaders(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
 
 
 def _default_files(folder: Path) -> list[str]:

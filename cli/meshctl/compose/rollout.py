@@ -17,7 +17,13 @@ from meshctl.compose.survey import LIVE, Survey
 from meshctl.compose.waiting import ELSEWHERE, Waiter
 from meshctl.errors import CommandError, Failed
 from meshctl.listing import Record
-from meshctl.report import note
+from meshctl.report import note, warn
+
+NOT_READY = (
+    "see meshctl status and docker compose logs before you update another host\n"
+    'under [balance] in the placement, SERVICE = "PORT" chooses the port to check, and SERVICE = false is '
+    "for a service that does not listen"
+)
 
 
 @dataclass
@@ -30,7 +36,7 @@ class Rollout:
     timeout: float
     drain: bool
     recreate: Collection[str]
-    balanced: set[str] = field(default_factory=set)
+    balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
 
     @property
     def compose(self) -> Compose:
@@ -42,11 +48,9 @@ class Rollout:
         plan = self.plan
         self._get_images(build=build)
         labels = balancing(self.client, plan)
-        services = plan.project.services
-        self.balanced = {
-            *labels,
-            *(one for one in services if balance.LABEL in services[one].get("labels", {})),
-        }
+        for name, config in plan.project.services.items():
+            if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
+                self.balanced[name] = label
         part = override.part(plan, labels)
         with self._draft(part) as draft:
             draft.config()  # any error shows before a container is stopped
@@ -66,6 +70,10 @@ class Rollout:
                 self._note_data(self._survey())
         with waiting.drained(self.client, plan, replicas if self.drain else [], self.timeout):
             _remove(replicas)
+        for service, backend in waiting.backends(self.client, plan.me, self._survey().containers(plan.me)):
+            if backend["state"] == "draining":
+                name = f"{service['network']}/{service['name']}"
+                warn(f"{backend['endpoint']} is drained; to use it again: meshctl service undrain {name}")
         # A port cannot be published on all hosts while the project's old container has it on one of them.
         if not takeover.remaining_hosts(self.client, plan):
             self._wait_until_balanced(plan.starting(), healthy=False)
@@ -188,16 +196,19 @@ class Rollout:
             before.containers(one, name) or one in before.silent() for one in others
         )
 
+    def _expected_backends(self, name: str) -> int:
+        """Count a replica's meshd services: one on each network, unless the label names one."""
+        networks = len(self.plan.networks_of(name))
+        return min(networks, 1) if "network=" in self.balanced[name] else networks
+
     def _wait_until_balanced(self, names: Collection[str], *, healthy: bool) -> None:
         """Wait until this host's replicas get connections.
 
         The members of a new cluster may become healthy only once all hosts have started theirs. So a
         container whose Docker health check is pending is awaited only with ``healthy``.
         """
-        waiter = Waiter(
-            self.timeout, "see meshctl status and docker compose logs before you update another host"
-        )
-        while names := self.balanced.intersection(names):
+        waiter = Waiter(self.timeout, NOT_READY)
+        while names := self.balanced.keys() & names:
             reasons = []
             for each in self._survey().containers(self.plan.me):
                 if each["service"] not in names or (each["health"] == "starting" and not healthy):
@@ -209,9 +220,10 @@ class Rollout:
                     continue
                 found = [backend for _, backend in waiting.backends(self.client, self.plan.me, [each])]
                 problems = [one["reason"] for one in found if one["state"] not in ("ready", "draining")]
-                if problems or not found:
+                if problems or len(found) < self._expected_backends(each["service"]):
                     why = problems[0] if problems else "it is not load-balanced yet"
-                    reasons.append(f"waiting for {each['name']} to become ready ({why})")
+                    label = self.balanced[each["service"]]
+                    reasons.append(f"waiting for {each['name']} to serve {label!r} ({why})")
             if not reasons:
                 return
             waiter.pause(reasons)

@@ -63,6 +63,7 @@ def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Rec
             else:
                 raise Failed(
                     f"network {network.name} cannot be created: {error.what}",
+                    "`ip route` on that host shows what has the subnet; br-ID is a Docker network\n"
                     "free the subnet and wait half a minute, or choose another in an override file",
                 ) from None
 

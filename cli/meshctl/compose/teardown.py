@@ -11,14 +11,15 @@ from meshctl.compose.project import Compose, Project
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
 from meshctl.report import note, warn
+from meshctl.table import first_few
 
 GOSSIP_S = 1.0  # time for the news of other hosts' removed endpoints to arrive
 
 
 def down(client: Client, me: str, compose: Compose, project: Project) -> list[Record]:
     """Remove this host's containers, Docker networks and generated files. Return the containers."""
-    stores = [each for each in data.declared(project) if not data.is_everywhere(project, each)]
-    before = survey.take(client, project.name, volumes=(one.source for one in stores if one.kind == "volume"))
+    stores = data.declared(project)
+    before = survey.take(client, project.name)
     containers = before.containers(me)
     # The user's files alone are enough, and work even if they have changed since the last `up`.
     compose.run("down", "--remove-orphans")
@@ -38,15 +39,14 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
         if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
             dockercli.remove_network(each, None)
     override.uninstall(compose, project.name)
-    for store in stores:
-        hosts = [host for host, answer in before.hosts.items() if store.source in answer["data"]]
-        if hosts and me not in hosts:
-            note(f"the data of {store} is on {listed(hosts)}; copy it before you run the whole project here")
+    for host, answer in before.hosts.items():
+        if host != me and (names := first_few([one.name for one in stores if one.source in answer["data"]])):
+            note(f"{host} has the data of {names}; copy it before you run the whole project here")
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
             warn(
-                f"{mount['target']} of {each['name']} stays in the anonymous volume {mount['source']}, "
-                "which a new container will not use"
+                f"{mount['target']} of {each['name']} stays in the anonymous volume {mount['source']}; "
+                "to use it again, mount it as an external volume"
             )
     _remove_from_cluster(client, project, created)
     return containers
@@ -56,9 +56,7 @@ def _remove_from_cluster(client: Client, project: Project, created: list[Record]
     now = survey.take(client, project.name)
     silent = now.silent().keys() & set().union(*map(networks.former_hosts, created))
     if others := silent | {host for host in now.hosts if now.containers(host)}:
-        note(
-            f"the cluster keeps the project's networks and ports until you also run this on {listed(others)}"
-        )
+        note(f"to remove the rest of the project, also run this command on {listed(others)}")
         return
     time.sleep(GOSSIP_S)
     for service in client.get("services"):

@@ -10,8 +10,10 @@ from meshctl.compose.placement import Placement, lines, listed
 from meshctl.compose.project import COMPLETED, Project
 from meshctl.errors import Failed
 from meshctl.listing import Record
+from meshctl.table import first_few
 
 Hosts = Mapping[str, frozenset[str]]  # by service
+REASONS_MAX = 5  # limit on the reasons that a refusal lists
 
 
 class Tie(NamedTuple):
@@ -42,9 +44,11 @@ def of_stores(stores: Sequence[Store]) -> Iterator[Tie]:
             yield Tie(tuple(sorted(users)), f"the writable {store} would be split", store=store)
 
 
-def to_data(store: Store, holders: Collection[str]) -> Tie:
+def to_data(store: Store, holders: set[str], copies: set[str]) -> Tie:
     """Return the tie between a store's users and the hosts that have its data."""
     why = f"the data of {store} is on {listed(holders)}"
+    if len(both := holders | copies) > 1:
+        why += f", but check which of the copies on {listed(both)} is current before you overwrite one"
     return Tie(tuple(sorted(store.users)), why, store=store, holders=frozenset(holders))
 
 
@@ -76,27 +80,33 @@ def check(project: Project, placement: Placement, ties: Sequence[Tie]) -> None:
     broken = [tie for tie in ties if not tie.holds(hosts)]
     if not broken:
         return
-    reasons = (
-        f"{tie.why} ({'; '.join(f'{name} is placed on {listed(hosts[name])}' for name in tie.services)})"
-        for tie in broken
-    )
-    hints = []
+    first, *others = (_describe(tie, hosts) for tie in broken)
+    hints = [f"also, {each}" for each in others[: REASONS_MAX - 1]]
+    if len(broken) > REASONS_MAX:
+        hints.append(f"{len(broken) - REASONS_MAX} more reasons are not shown")
     if repaired := _repair(hosts, ties, placement.default):
         table = lines(placement.default, repaired)
         alone = f"an empty [services] works, which keeps all services on {placement.default}"
         hints += ["this placement works:", *table] if table[1:] else [alone]
-    if moved := [f"--copied {shlex.quote(tie.store.name)}" for tie in broken if tie.store and tie.holders]:
-        hints.append(
-            f"to move data, stop its services, copy it, and then add on each host: {' '.join(moved)}"
-        )
+    left = (tie.store for tie in broken if tie.store and tie.holders)
+    if moved := [f"--copied {shlex.quote(each.name)}" for each in left if each.kind != "anonymous volume"]:
+        advice = "to move a service, stop it and make sure that its new host has the current data"
+        hints.append(f"{advice}; then add on the old and the new host: {' '.join(moved)}")
     if stores := [tie.store.name for tie in broken if tie.store]:
-        setting = (
-            f"per_host = {json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)}"
-        )
+        names = json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)
         hints.append(
-            f"if each host may have its own copy, as with code or a cache, start the file with: {setting}"
+            "only for code, configuration or a cache, where one host need not see the files written on "
+            f"another, you can set: per_host = {names}"
         )
-    raise Failed(f"{'; '.join(reasons)}; nothing was changed", "\n".join(hints))
+    raise Failed(f"{first}; nothing was changed", "\n".join(hints))
+
+
+def _describe(tie: Tie, hosts: Hosts) -> str:
+    by_hosts: dict[str, list[str]] = {}
+    for name in tie.services:
+        by_hosts.setdefault(listed(hosts[name]), []).append(name)
+    placed = "; ".join(f"{first_few(names)} on {on}" for on, names in by_hosts.items())
+    return f"{tie.why} (the placement has {placed})"
 
 
 def _repair(placed: Hosts, ties: Sequence[Tie], default: str) -> Hosts | None:
@@ -117,8 +127,8 @@ def _repair(placed: Hosts, ties: Sequence[Tie], default: str) -> Hosts | None:
                 continue
         group = groups[tie.services[0]]
         holders = [host for each in ties if each.services[0] in group for host in each.holders]
-        chosen = [host for name in group for host in placed[name] if host != default]
-        best = max(sorted(holders), key=holders.count) if holders else min(chosen, default=default)
+        votes = holders or [host for name in group for host in placed[name]]
+        best = max([default, *sorted(votes)], key=votes.count)
         hosts.update(dict.fromkeys(group, frozenset([best])))
     return hosts if all(tie.holds(hosts) for tie in ties) else None
 

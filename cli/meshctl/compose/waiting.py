@@ -41,8 +41,8 @@ class Waiter:
         if self.is_over():
             raise Failed(f"gave up after {self._timeout:g} s: {'; '.join(reasons)}", self._hint)
         for reason in reasons:
-            if reason not in self._told:
-                self._told.add(reason)
+            if (goal := reason.partition(" (")[0]) not in self._told:  # the state in brackets keeps changing
+                self._told.add(goal)
                 note(reason)
         time.sleep(POLL_S)
 

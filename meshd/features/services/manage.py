@@ -287,24 +287,29 @@ async def check_published(
     The ports in ``had`` are published now, and are either kept or given up.
     """
     cluster = ctx.cluster
+    if not (added := added_ports(ctx, settings, had)):
+        return []
+    await encryption.check(cluster, networks.facts(network))
+    hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
+    families = spec.families_of(networks.facts(network))
+    return await hostports.check(cluster, hosts, added, families, settings.lan_addresses)
+
+
+def added_ports(ctx: ServiceContext, settings: Settings, had: Collection[PortRange]) -> list[PortRange]:
+    """Return the published ports that ``had`` lacks. Raises Conflict if another service has one."""
     wanted = (each for each in portranges.parse_known(settings.published) if each not in had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
-    if not added:
-        return []
-    for other in ctx.service_table.values():
+    for other in ctx.service_table.values() if added else ():
         for theirs, own in itertools.product(portranges.parse_known(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
-                name = f"{cluster.networks[other.network].name}/{other.name}"
+                name = f"{ctx.cluster.networks[other.network].name}/{other.name}"
                 how = "" if own.is_plain and theirs.is_plain else f" ({theirs})"
                 raise Conflict(
                     f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}; "
                     "nothing was changed",
                     "choose another host port, or publish each service on an address of its own",
                 )
-    await encryption.check(cluster, networks.facts(network))
-    hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
-    families = spec.families_of(networks.facts(network))
-    return await hostports.check(cluster, hosts, added, families, settings.lan_addresses)
+    return added
 
 
 async def _write_new(

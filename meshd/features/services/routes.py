@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
+from meshd.core.plan import portranges
 from meshd.errors import NotFound
 from meshd.features.networks import networks
 from meshd.features.services import manage
@@ -13,6 +14,7 @@ from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import labelspec, lanholders, lanspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.features.services.model.table import ServiceId, ServiceTable, State
+from meshd.features.services.ports import hostports
 from meshd.model import text_id, text_ip
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
@@ -20,7 +22,11 @@ from meshd.system.http.route import Call, CreateResult, Query, Route
 
 SHOWN_AT_ONCE = 200  # services described before yielding to the event loop
 NETWORK = Query("network", "List only the services of this network.")
-LABEL = Query("label", "The value of the label.")
+LABEL_CHECK = (
+    Query("label", "The value of the label."),
+    Query("project", "The Compose project. Ports that its services publish count as free."),
+    Query("skip", "Names of hosts whose IPv4 ports are not checked, separated by commas."),
+)
 
 
 class BackendShape(msgspec.Struct, frozen=True):
@@ -167,9 +173,18 @@ async def _remove_service(ctx: ServiceContext, declarations: Declarations, call:
     return ServiceRemoved(removed=True, warnings=[warning])
 
 
-async def _check_label(call: Call) -> ServiceLabel:
-    """Validate a label meshd.service for a Compose service. If it is invalid, the status is 400."""
-    declared = labelspec.parse(call.request.query.get("label", ""), call.path_value)
+async def _check_label(ctx: ServiceContext, call: Call) -> ServiceLabel:
+    """Check a label meshd.service for a Compose service, without applying it.
+
+    If it is invalid, the status is 400. If it publishes a port that is in use, the status is 409."""
+    cluster, given = ctx.cluster, call.request.query
+    declared = labelspec.parse(given.get("label", ""), call.path_value)
+    own = (one for one in ctx.service_table.values() if one.owner.startswith(f"{given.get('project', '')}/"))
+    had = [port for each in own for port in portranges.parse_known(each.published)]
+    if added := manage.added_ports(ctx, declared.settings, had):
+        skipped = given.get("skip", "").split(",")
+        hosts = [each for each in cluster.alive() if cluster.host_name(each) not in skipped]
+        await hostports.check(cluster, hosts, added, [4], declared.settings.lan_addresses)
     return ServiceLabel(labelspec.text(declared.name, declared.settings))
 
 
@@ -179,5 +194,5 @@ ROUTES = (
     Route("GET", "/v1/services/{service}", _get_service),
     Route("PATCH", "/v1/services/{service}", _update_service, "service-update"),
     Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove"),
-    Route("GET", "/v1/service-labels/{service}", _check_label, query=(LABEL,)),
+    Route("GET", "/v1/service-labels/{service}", _check_label, query=LABEL_CHECK),
 )

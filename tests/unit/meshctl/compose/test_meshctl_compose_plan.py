@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose import networks, placement, plan
+from meshctl.compose import checks, networks, placement
 from meshctl.compose.placement import Placement
 from meshctl.compose.project import COMPLETED, STARTED, Project
 from meshctl.errors import Failed, NotFound
@@ -41,7 +41,7 @@ class Daemon:
 @pytest.fixture(autouse=True)
 def empty_docker(monkeypatch):
     monkeypatch.setattr(dockercli, "output", lambda *_: "")
-    for module in (plan, networks):
+    for module in (checks, networks):
         monkeypatch.setattr(module, "inspect", lambda *_: {})
 
 
@@ -61,7 +61,7 @@ def having(source, state="running"):
 def make(services, hosts, *, me="host2", per_host=(), copied=(), **answers):
     configs = {name: {"networks": {"default": None}} | config for name, config in services.items()}
     project = Project("shop", FOLDER, configs, NETWORKS, VOLUMES, frozenset(services))
-    return plan.make(Daemon(answers), me, project, Placement("host1", False, per_host, hosts), copied)
+    return checks.make_plan(Daemon(answers), me, project, Placement("host1", False, per_host, hosts), copied)
 
 
 def advised(error):
@@ -99,9 +99,9 @@ def advised(error):
     ],
 )
 def test_tied_services_are_refused_on_different_hosts_with_a_placement_that_works(a, b, reason):
-    with pytest.raises(Failed, match=f"{reason}.*a is placed on host1; b is placed on host2") as refusal:
-        make({"a": a, "b": b}, {"b": "host2"})
-    assert advised(refusal.value) == {"a": "host2", "b": "host2"}
+    with pytest.raises(Failed, match=f"{reason}.*has a on host1; b on host2") as refusal:
+        make({"a": a, "b": b, "c": {}}, {"b": "host2", "c": "host3"})
+    assert advised(refusal.value) == {"c": "host3"}
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_mounts_without_shared_data_may_be_on_several_hosts(config, per_host):
 
 @pytest.mark.parametrize("config", [mounting("rows"), {"mac_address": "02:00:00:00:00:01"}])
 def test_data_and_fixed_addresses_cannot_be_replicated(config):
-    with pytest.raises(Failed, match="b is placed on host1, host2, host3"):
+    with pytest.raises(Failed, match="has b on host1, host2, host3"):
         make({"b": config}, {"b": HOSTS})
 
 
@@ -180,12 +180,27 @@ def test_a_deleted_volume_or_an_old_copy_does_not_hold_a_service_back(answers):
     assert make({"b": mounting("rows")}, {"b": "host2"}, **answers).starting() == ["b"]
 
 
+@pytest.mark.parametrize("other", [having("shop_rows"), {"volumes": ["shop_rows"]}])
+def test_with_two_copies_the_user_must_say_which_is_current(other):
+    noted = {"volumes": ["shop_rows"], "data": ["shop_rows"]}  # plain Compose may have run on host1 since
+    with pytest.raises(Failed, match="check which of the copies on host1, host2 is current"):
+        make({"b": mounting("rows")}, {"b": "host2"}, host1=other, host2=noted)
+
+
 def test_a_data_folder_without_a_container_is_noticed_on_its_own_host(tmp_path):
     services = {"b": mounting(tmp_path, target="/var/lib/postgresql/data")}
     assert make(services, {"b": "host2"}, me="host1").starting() == []
     (tmp_path / "PG_VERSION").touch()
-    with pytest.raises(Failed, match="is on host1"):
+    with pytest.raises(Failed, match="this host has files in"):
         make(services, {"b": "host2"}, me="host1")
+    make(services, {"b": "host2"}, me="host1", host2=having(str(tmp_path)))
+
+
+def test_a_renamed_service_does_not_start_beside_its_old_container():
+    arguments = {"renamed": mounting("rows")}, {"renamed": "host2"}
+    with pytest.raises(Failed, match="no longer has the service b"):
+        make(*arguments, host2=having("shop_rows"))
+    make(*arguments, host2=having("shop_rows", "exited"))
 
 
 def test_a_silent_host_of_the_project_stops_only_a_start_without_data(capsys):
@@ -195,7 +210,9 @@ def test_a_silent_host_of_the_project_stops_only_a_start_without_data(capsys):
     make(*arguments, host1=silent, host2=having("shop_rows"))
     make(*arguments, host1=silent, host2={"volumes": ["shop_rows"]}, copied=["rows"])
     make(*arguments, host3=silent)
-    assert capsys.readouterr().err.startswith("warning: host3 cannot be asked")
+    empty, unasked = capsys.readouterr().err.splitlines()
+    assert "b starts without data" in empty
+    assert "host3 cannot be asked" in unasked
 
 
 @pytest.mark.parametrize(
