@@ -73,14 +73,15 @@ def _check_left_files(plan: Plan, stores: list[Store]) -> None:
     left = [
         each for each in unused if each.written_at and not each.holders(plan.before) and _has_files(each.path)
     ]
-    for store in left:
-        if any(map(data.DATA_PATH.fullmatch, store.written_at)):
-            users, there = listed(store.users), listed(plan.placement.hosts(min(store.users)))
-            raise Failed(
-                f"this host has files in {store.name}, but {users} is placed on {there}; nothing was changed",
-                f"if {there} has the current data, run `up` there first, or add: --copied {store.name}\n"
-                f"otherwise copy the folder to {there} before that, or place {users} on {plan.me}",
-            )
+    if with_data := [each for each in left if any(map(data.DATA_PATH.fullmatch, each.written_at))]:
+        users = {user for each in with_data for user in each.users}
+        there = listed(frozenset().union(*map(plan.placement.hosts, users)))
+        raise Failed(
+            f"this host has files in {listed(each.name for each in with_data)}, but the placement has "
+            f"{listed(users)} on {there}; nothing was changed",
+            f"if the current data is on {there}, run `up` there first, or add: {data.flags(with_data)}\n"
+            f"otherwise copy it there before that, or place {listed(users)} on {plan.me}",
+        )
     if left:
         names = first_few([each.name for each in left])
         warn(f"the services that mount {names} will use their own hosts' files, not those here")
@@ -138,7 +139,7 @@ def _check_silent_hosts(plan: Plan, stores: list[Store]) -> None:
     for host in sorted(silent) if new else ():
         what = f"{silent[host]}, and it may have the data of {listed(map(str, new))}"
         if host in involved:
-            flags = " ".join(f"--copied {each.name}" for each in new)
+            flags = data.flags(new)
             hint = (
                 f"repair {host}; or, if you have restored the data here or want to start empty, add: {flags}"
             )
@@ -202,7 +203,7 @@ def _warnings(plan: Plan) -> Iterator[str]:
             yield f"{store.name} is missing on this host, so {listed(store.users)} gets an empty folder"
     for name in plan.starting():
         if project.services[name].get("network_mode") == "host":
-            yield f"{name} is on the host's network, so it reaches other containers only by published ports"
+            yield f"{name} uses the host's network, so it reaches remote containers only by published ports"
         for other, how in project.dependencies(name).items():
             if how.get("restart") and plan.me not in hosts(other):
                 yield f"{name} is not restarted when {other} is updated, because that runs on another host"

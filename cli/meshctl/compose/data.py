@@ -2,6 +2,7 @@
 
 import posixpath
 import re
+import shlex
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -105,6 +106,11 @@ def select(where: str, names: Iterable[str], stores: Collection[Store], project:
             check_names(where, "volume or folder", [name], [each.name for each in stores])
         found.update(matching)
     return found
+
+
+def flags(stores: Iterable[Store]) -> str:
+    """Return the options that confirm a copy of the stores."""
+    return " ".join(f"--copied {shlex.quote(each.name)}" for each in stores)
 
 
 def _store(project: Project, mount: Record) -> Store:

@@ -1,11 +1,10 @@
 """Refuses a placement that separates services from each other or from their data. No I/O."""
 
 import json
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshctl.compose.data import Store
+from meshctl.compose.data import Store, flags
 from meshctl.compose.placement import Placement, lines, listed
 from meshctl.compose.project import COMPLETED, Project
 from meshctl.errors import Failed
@@ -89,9 +88,9 @@ def check(project: Project, placement: Placement, ties: Sequence[Tie]) -> None:
         alone = f"an empty [services] works, which keeps all services on {placement.default}"
         hints += ["this placement works:", *table] if table[1:] else [alone]
     left = (tie.store for tie in broken if tie.store and tie.holders)
-    if moved := [f"--copied {shlex.quote(each.name)}" for each in left if each.kind != "anonymous volume"]:
-        advice = "to move a service, stop it and make sure that its new host has the current data"
-        hints.append(f"{advice}; then add on the old and the new host: {' '.join(moved)}")
+    if moved := flags(each for each in left if each.kind != "anonymous volume"):
+        advice = "to keep your placement, stop the service and make sure that its host has the current data"
+        hints.append(f"{advice}; then add: {moved}")
     if stores := [tie.store.name for tie in broken if tie.store]:
         names = json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)
         hints.append(
