@@ -289,10 +289,12 @@ def test_files_and_the_project_name_are_remembered(folders):
     first = folders[0]
     write(folders, "stack.yml", HEAD + "services: {app: *server, db: *server}")
     place(folders, db="host2")
-    first("meshctl compose -f stack.yml -p other up -d")
+    started = json.loads(first("meshctl compose -f stack.yml -p other up -d --json 2>/dev/null"))
+    assert started == {"project": "other", "host": "host1", "services": ["app"]}
     first(f"docker compose up -d && {UP}")
     assert first("docker ps -a --format '{{.Names}}'") == "other-app-1"
-    assert "missing" in first("meshctl compose ps --filter service=db")
+    (db,) = json.loads(first("meshctl compose ps --filter service=db --json"))
+    assert (db["host"], db["state"]) == ("host2", "missing")
     assert first("meshctl compose down >/dev/null 2>&1; ls").split() == ["placement.toml", "stack.yml"]
 
 
