@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from browser import Browser, browser
 
-from meshctl.commands import flows
+from meshctl.commands import mappolicy
 from meshctl.commands.map import page
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
@@ -267,7 +267,7 @@ def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
     window: Browser, tmp_path: Path
 ) -> None:
     hostile = {**DENIED[0], "from_selector": "", "from": MARKUP, "remedy": ""}
-    drawn = {"networks": flows.grouped(ENTRIES, [*DENIED, hostile], SERVICES), "warnings": []}
+    drawn = {"networks": mappolicy.grouped(ENTRIES, [*DENIED, hostile], SERVICES), "warnings": []}
     show(window, tmp_path, documents(3, 6) | {"flows": drawn})
     counts = [window.ask(f"document.querySelectorAll('#flows .{each}').length") for each in flows.VERDICTS]
     assert counts == [3, 1, 3]

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import click
 
 from meshctl.client import Client
-from meshctl.commands import flows
+from meshctl.commands import mappolicy
 from meshctl.errors import CommandError, Failed, NotFound, WrongUsage, reason
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
@@ -110,7 +110,7 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
     "now": _now,
     "records": _records,
     "checks": _checks,
-    "flows": flows.fetch,
+    "flows": mappolicy.fetch,
 }
 """The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 
