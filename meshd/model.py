@@ -592,6 +592,12 @@ class FormerAddress(Extensible, frozen=True, array_like=True, gc=False):
     ifname: IfName
     serial: U64  # numbers this host's releases of addresses
     recreatable: bool = False  # if the container is removed, a new one is likely to take its name
+    name: Short = ""  # the endpoint's name; "" if the container's name is to be used
+    aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
+    labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    released_ms: U64 = 0
+    rebooted: bool = False  # the container ended with an earlier boot, at some time before ``released_ms``
+    serving: bool = False  # it passed a health check or was told to stop, so it was not a job that finished
 
     @property
     def is_kept(self) -> bool:

@@ -14,6 +14,7 @@ from meshd.core.state import compose
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.indexed import IndexedDict
+from meshd.core.state.readiness import Health
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.addresses.obtain import Recipient
@@ -67,7 +68,9 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         """Return whether no endpoint has or awaits a former address."""
         return former.index not in self._tables.usage.of(former.network).holders
 
-    def remember(self, endpoints: Iterable[EndpointId], now_ms: int) -> tuple[list[Item], list[Key]]:
+    def remember(
+        self, endpoints: Iterable[EndpointId], now_ms: int, boot_id: str
+    ) -> tuple[list[Item], list[Key]]:
         """Return the records to write and the records to drop when these local endpoints are released."""
         tables, new, dropped = self._tables, dict[bytes, FormerAddress](), set[bytes]()
         for id_ in endpoints:
@@ -85,6 +88,10 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
             former = FormerAddress(
                 endpoint.network, endpoint.index, endpoint.ips, container, attachment.ifname, self._serial,
                 recreatable=ran_long or is_service or any(self[each].recreatable for each in namesakes),
+                name="" if endpoint.labels_pending and container.name else endpoint.name,
+                aliases=endpoint.aliases, labels=endpoint.labels, released_ms=now_ms,
+                rebooted=attachment.boot_id != boot_id,
+                serving=endpoint.health in (Health.HEALTHY, Health.STOPPING),
             )  # fmt: skip
             new[_id(former)] = former
             dropped |= {each for each in namesakes if self[each].ifname == attachment.ifname}

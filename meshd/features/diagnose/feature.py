@@ -3,9 +3,12 @@
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+from meshd.core.state.labels import DOCKER_IFNAME
+from meshd.core.state.store import Change
 from meshd.features.base import Feature
 from meshd.features.diagnose.context import CLOCK, Context, Doctor
 from meshd.features.hosts import modulewatch
+from meshd.model import Endpoint, HostId, Kind
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
@@ -22,19 +25,31 @@ async def _routes() -> Sequence[Route]:
     return ROUTES
 
 
+@on_demand
+async def _stopped_routes() -> Sequence[Route]:
+    from meshd.features.diagnose.stopped import ROUTES
+
+    return ROUTES
+
+
 class DiagnoseFeature(Feature):
     """Examines this host and the paths to other hosts."""
 
-    routes = (Deferred(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),)
+    routes = (
+        Deferred(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),
+        Deferred(("/v1/stopped",), _stopped_routes),
+    )
 
     def __init__(self, examiner: Doctor, context: Context) -> None:
         self.cluster, self.examiner, self.context = context.cluster, examiner, context
         self.tables: Tables = self.cluster
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
+        self.removals: dict[HostId, float] = {}  # when each host last removed a Docker container's endpoint
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries, and check the host's kernel modules."""
         yield Hooks(
+            on_record={Kind.ENDPOINT: self._note_removal},
             jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
             queries=[
                 CLOCK.answered_by(self._clock),
@@ -42,6 +57,14 @@ class DiagnoseFeature(Feature):
                 Deferred(PATH_QUERIES, self._path_handlers),
             ],
         )
+
+    def _note_removal(self, change: Change) -> None:
+        if (
+            change.body is None
+            and isinstance(gone := change.former, Endpoint)
+            and gone.ifname == DOCKER_IFNAME
+        ):
+            self.removals[gone.host] = self.cluster.clock.now()
 
     async def _clock(self, _: None) -> int:
         return self.cluster.clock.wall_ms()

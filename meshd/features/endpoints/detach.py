@@ -168,7 +168,7 @@ async def release(
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, cluster.writer, item) for item in ended]
-        formers, replaced = former_addresses.remember(endpoint_ids, cluster.clock.wall_ms())
+        formers, replaced = former_addresses.remember(endpoint_ids, cluster.clock.wall_ms(), cluster.boot_id)
         await cluster.writer.commit(
             [*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)]
         )

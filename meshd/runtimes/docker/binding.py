@@ -79,7 +79,7 @@ def with_own_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str
         each.docker_id
         for each in _all_bindings(tables)
         if each.ours
-        and (not network or ((to := _existing_network(tables, each.docker_id)) and to.id == network))
+        and (not network or ((to := existing_network(tables, each.docker_id)) and to.id == network))
     )
 
 
@@ -209,7 +209,7 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
     """
     cluster = endpoint_ctx.cluster
     async with cluster.locks.docker_network_lock:
-        if (item := _existing_network(cluster, wanted.docker_id)) is not None:
+        if (item := existing_network(cluster, wanted.docker_id)) is not None:
             return item
         if (name := wanted.options.get("network")) is not None:
             for other in sorted(wanted.options.keys() - {"network"}):
@@ -253,7 +253,8 @@ async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: s
         await writer.commit([Item(*_key(docker_id), Version(0, 0, tables.me), found[0])])
 
 
-def _existing_network(tables: Tables, docker_id: str) -> Item | None:
+def existing_network(tables: Tables, docker_id: str) -> Item | None:
+    """Return the network that a Docker network maps to, or None if there is none."""
     try:
         return network_of(tables, docker_id)
     except NotFound:
@@ -286,7 +287,7 @@ async def _store_binding(
 
 def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
     """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
-    item = _existing_network(tables, binding.docker_id)
+    item = existing_network(tables, binding.docker_id)
     if item is None:
         return
     layout, singles = Layout.of(item), pseudo_network_id(item.id)
@@ -337,7 +338,7 @@ async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
     item = _find_matching(cluster, binding)
     if item is None or LABEL not in networks.facts(item).labels:
         return
-    if all(_existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
+    if all(existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
         # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its
         # Docker network then removes the meshd network.
         with suppress(MeshdError):

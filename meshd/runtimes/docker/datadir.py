@@ -20,6 +20,8 @@ from pathlib import Path
 
 import msgspec
 
+from meshd.core.state import compose
+
 CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 TRACE_S = 120  # an older trace is a leftover, such as a mount that dockerd failed to remove
 
@@ -74,6 +76,18 @@ class _Networks(msgspec.Struct, frozen=True):
 class _State(msgspec.Struct, frozen=True):
     Running: bool = False
     Restarting: bool = False  # waiting for the restart policy's delay; ``Running`` is true as well
+    ExitCode: int = 0
+    FinishedAt: str = ""
+
+
+class _ComposeLabels(msgspec.Struct, frozen=True):
+    project: str = msgspec.field(default="", name=compose.PROJECT)
+    service: str = msgspec.field(default="", name=compose.SERVICE)
+    one_off: str = msgspec.field(default="", name=compose.ONE_OFF)  # images built by Compose lack this one
+
+
+class _Config(msgspec.Struct, frozen=True):
+    Labels: _ComposeLabels | None = None
 
 
 class Saved(msgspec.Struct, frozen=True):
@@ -82,6 +96,8 @@ class Saved(msgspec.Struct, frozen=True):
     Name: str = ""
     State: _State = _State()
     NetworkSettings: _Networks = _Networks()
+    Config: _Config = _Config()
+    HasBeenManuallyStopped: bool = False
 
 
 class ContainerFiles:

@@ -116,6 +116,7 @@ class DockerFeature(Feature):
                 dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause),
                 dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log),
                 Deferred(("compose",), self._compose_handlers),
+                Deferred(("last-runs",), self._last_run_handlers),
             ],
         )
 
@@ -124,6 +125,17 @@ class DockerFeature(Feature):
         from meshd.runtimes.docker.projectsurvey import SURVEY, answer
 
         return [SURVEY.answered_by(partial(answer, self.cluster, self._start_helper))]
+
+    @on_demand
+    async def _last_run_handlers(self) -> list[Handler]:
+        from meshd.features.diagnose.stopped import LAST_RUNS
+        from meshd.runtimes.docker.lastruns import answer
+
+        return [
+            LAST_RUNS.answered_by(
+                partial(answer, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
+            )
+        ]
 
     async def _start_helper(self) -> "HelperLink | None":
         return await (await self.load()).requesters.helper()

@@ -24,7 +24,7 @@ from meshd.features.endpoints.reclaim import with_dead_container
 from meshd.features.endpoints.request import Requester
 from meshd.model import ContainerRef, EndpointId, FormerAddress, NetworkId
 from meshd.runtimes.docker import binding, engine, joining, starts
-from meshd.runtimes.docker.datadir import Installation
+from meshd.runtimes.docker.datadir import Installation, Saved
 from meshd.runtimes.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink, Verb
@@ -37,6 +37,7 @@ log = structlog.get_logger("meshd.docker")
 
 RUNTIME = OWNER
 FILE = "docker-installation.json"  # in state_dir; at boot, dockerd cannot be asked where its files are
+SAVED_AT_ONCE = 64  # containers per request, so that the reply fits into a message
 ANONYMOUS = ContainerRef(RUNTIME, automatic=True)
 
 
@@ -146,6 +147,19 @@ class Requesters:
         )
         words = await self._ask("joining", question)
         return msgspec.json.decode(words[0], type=ContainerFacts) if words else None
+
+    async def saved(self, ids: Sequence[str]) -> dict[str, Saved] | None:
+        """Return Docker's state of those containers that are stopped, by id. None if it cannot be read."""
+        found: dict[str, Saved] = {}
+        for start in range(0, len(ids), SAVED_AT_ONCE):
+            if self._installation is None:
+                return None
+            batch = tuple(ids[start : start + SAVED_AT_ONCE])
+            question = Question(self._installation, binding.with_own_ipam(self._cluster), batch)
+            if not (words := await self._ask("stopped", question)):
+                return None
+            found |= msgspec.json.decode(words[0], type=dict[str, Saved])
+        return found
 
     async def helper(self) -> HelperLink | None:
         """Start the helper unit if necessary, and return the link to it. None if it cannot be reached."""

@@ -19,7 +19,7 @@ from meshd.runtimes.docker.turns import Turns
 
 T = TypeVar("T")
 
-VERBS = ("installation", "survey", "locked", "hold")
+VERBS = ("installation", "survey", "locked", "hold", "stopped")
 QUIET_S = 0.05  # how long dockerd must have answered nothing in a round of ``locked``
 QUIET_ROUNDS = 2
 LISTED_MAX = 300  # the most containers in one list, so that it fits into a message
@@ -28,7 +28,7 @@ PING_S, BOOTING_PING_S = 2.0, 0.25
 
 
 class Question(msgspec.Struct, frozen=True):
-    """The subject of the verbs "survey" and "hold"."""
+    """The subject of the verbs "survey", "hold" and "stopped"."""
 
     installation: Installation
     networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
@@ -73,6 +73,9 @@ class Starts:
         asked = msgspec.json.decode(subject, type=Question)
         self._networks, installation = asked.networks, asked.installation.verified()
         running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
+        if verb == "stopped":
+            saved = {each.id: each.saved() for each in stopped if each.id in asked.containers}
+            return [msgspec.json.encode({id_: each for id_, each in saved.items() if each.Name}).decode()]
         if verb == "survey":
             return [msgspec.json.encode(await self._survey(asked, running, stopped)).decode()]
         async with self._lock:

@@ -291,6 +291,10 @@ LOCAL_ITEMS: dict[str, Item] = {
     "former-address-recreatable": Item(
         Kind.FORMER_ADDRESS, b"\xb8" * 16, Version(4, 0, A), FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 4, True)
     ),
+    "former-address-described": Item(
+        Kind.FORMER_ADDRESS, b"\xb9" * 16, Version(5, 0, A),
+        FormerAddress(NET, 5, (V4,), CONTAINER, "eth", 5, True, "wiki-db-1", ("db",), ("role=db",), 9, True, True),
+    ),
     "attachment-container": Item(
         Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
     ),

@@ -1,0 +1,106 @@
+"""Asks the hosts which of their containers have stopped. runtimes/docker/lastruns.py answers."""
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+import trio
+
+from meshd.core.state.labels import Labels
+from meshd.errors import Unavailable
+from meshd.features.hosts import queries
+from meshd.model import HostId, NetworkId
+from meshd.system.agent import query
+from meshd.system.agent.cluster import Cluster
+from meshd.system.http.route import SWITCH, Call, Query, Route
+
+RECENT_S = 3600
+RECENT_HOSTS_MAX = 8
+RECENT_WAIT_S = 1.0
+RECENT = Query("recent", "1 covers only the last hour, and asks at most eight other hosts.", SWITCH)
+
+
+class StoppedContainer(msgspec.Struct, frozen=True):
+    """A stopped container on one of its networks. ``project`` and ``service`` are Compose's.
+
+    ``stopped_at`` (Unix time) and ``exit_code`` are null if unknown. ``finished`` is true for a job that
+    ended successfully by itself, such as a migration.
+    """
+
+    name: str
+    aliases: list[str]
+    project: str
+    service: str
+    host: str
+    network: str
+    ips: list[str]
+    stopped_at: float | None = None
+    exit_code: int | None = None
+    finished: bool = False
+
+
+class StoppedContainers(msgspec.Struct, frozen=True):
+    """The stopped containers, most recent first. ``warnings`` names the hosts that could not list theirs."""
+
+    warnings: list[str]
+    containers: list[StoppedContainer]
+
+
+class LastRun(msgspec.Struct, frozen=True):
+    """A host's memory of a container that has left a network."""
+
+    container: StoppedContainer
+    network: NetworkId
+    labels: Labels
+    exists: bool  # Docker confirms that the container is stopped, rather than removed or disconnected
+
+
+class Question(msgspec.Struct, frozen=True):
+    """Asks for the stopped containers or, with ``names``, for all former ones that had one of those."""
+
+    names: tuple[str, ...] = ()
+    within_s: int = 0  # if not 0, omit containers that stopped longer ago
+
+
+LAST_RUNS = query.Query("last-runs", Question, list[LastRun], timeout_s=2.0)
+
+
+def names_of(container: StoppedContainer) -> set[str]:
+    """Return the names and addresses by which an operator may refer to a container."""
+    return {container.name, *container.aliases, *container.ips, f"{container.project}/{container.service}"}
+
+
+async def last_runs(
+    cluster: Cluster, question: Question, hosts: Iterable[HostId] = ()
+) -> tuple[list[LastRun], list[str]]:
+    """Ask ``hosts``, or else all hosts. Return the runs, most recent first, and the warnings."""
+    alive = {*cluster.alive()}
+
+    async def ask(host: HostId) -> list[LastRun]:
+        if host in alive:
+            with trio.move_on_after(RECENT_WAIT_S if question.within_s else LAST_RUNS.timeout_s):
+                return await queries.ask(cluster, host, LAST_RUNS, question)
+        raise Unavailable(f"host {cluster.host_name(host)} does not answer")
+
+    answers, errors = await queries.gather({*(hosts or cluster.members)} - cluster.gone(), ask)
+    runs = [run for answer in answers.values() for run in answer]
+    runs.sort(key=lambda run: (-(run.container.stopped_at or 0), run.container.host, run.container.name))
+    return runs, sorted(f"stopped containers may be missing: {error}" for error in errors.values())
+
+
+async def collect(cluster: Cluster) -> StoppedContainers:
+    """List the stopped containers of all hosts."""
+    runs, warnings = await last_runs(cluster, Question())
+    return StoppedContainers(warnings, [run.container for run in runs])
+
+
+async def _list_stopped(cluster: Cluster, removals: Mapping[HostId, float], call: Call) -> StoppedContainers:
+    """List the Docker containers that have stopped and were not removed, on all hosts."""
+    if not call.switch("recent"):
+        return await collect(cluster)
+    latest = sorted(removals, key=removals.__getitem__)[-RECENT_HOSTS_MAX:]
+    hosts = [host for host in latest if cluster.clock.now() - removals[host] < RECENT_S]
+    runs, warnings = await last_runs(cluster, Question(within_s=RECENT_S), [cluster.me, *hosts])
+    return StoppedContainers(warnings, [run.container for run in runs])
+
+
+ROUTES = (Route("GET", "/v1/stopped", _list_stopped, query=(RECENT,)),)

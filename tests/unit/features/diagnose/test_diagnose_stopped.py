@@ -1,0 +1,105 @@
+"""Which containers count as stopped, and which hosts are asked for them."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshd.features.diagnose import stopped
+from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, collect
+from meshd.features.endpoints.detach import release_other_boots
+from tests.support.stopping import Container, docker_hosts
+
+NOTHING = StoppedContainers([], [])
+
+
+@pytest.fixture
+async def hosts(tmp_path):
+    return await docker_hosts(tmp_path)
+
+
+async def test_every_host_lists_a_container_until_it_runs_again_or_is_removed(hosts):
+    db = await Container(hosts[1], "wiki/db").start()
+    await db.stop(FinishedAt="2023-11-14T22:13:20.500000001Z")
+    entry = StoppedContainer("wiki-db-1", ["db"], "wiki", "db", "host2", "wiki", [db.ip], 1700000000.5, 137)
+    for host in hosts:
+        assert await collect(host) == StoppedContainers([], [entry])
+    await db.start()
+    assert await collect(hosts[0]) == NOTHING
+    await db.stop()
+    db.remove()
+    assert await collect(hosts[0]) == NOTHING
+
+
+@pytest.mark.parametrize("options", [{"one_off": True}, {"runtime": "cni"}])
+async def test_one_offs_and_containers_that_may_have_been_removed_are_not_listed(hosts, options):
+    await (await Container(hosts[1], "wiki/db", **options).start()).stop()
+    assert await collect(hosts[0]) == NOTHING
+
+
+async def test_a_disconnected_container_is_not_listed_even_after_it_stops(hosts):
+    db = await Container(hosts[1], "wiki/db").start()
+    db.network = "bridge"
+    for running in (True, False):
+        await db.stop(Running=running)
+        assert await collect(hosts[0]) == NOTHING
+
+
+@pytest.mark.parametrize(
+    "health, state, finished",
+    [
+        ("", {"code": 0}, True),
+        ("", {"code": 1}, False),
+        ("", {"code": 0, "manually": True}, False),
+        ("", {"code": 0, "Running": True, "Restarting": True}, False),
+        ("stopping", {"code": 0}, False),
+        ("healthy", {"code": 0}, False),
+    ],
+)
+async def test_only_a_job_that_succeeds_by_itself_is_finished(hosts, health, state, finished):
+    await (await Container(hosts[1], "wiki/db").start(health=health)).stop(**state)
+    assert [each.finished for each in (await collect(hosts[0])).containers] == [finished]
+
+
+async def test_a_container_that_fails_before_it_is_described_still_has_its_names(hosts):
+    db = await Container(hosts[1], "wiki/db").start(name="x", aliases=(), labels=(), labels_pending=True)
+    await db.stop(1)
+    (found,) = (await collect(hosts[0])).containers
+    assert (found.name, found.aliases, found.project) == ("wiki-db-1", ["db"], "wiki")
+
+
+async def test_after_a_power_cut_the_time_and_exit_code_are_unknown(hosts):
+    host = hosts[1]
+    (await Container(host, "wiki/db").start()).save(ExitCode=255, FinishedAt="2023-11-15T00:00:00Z")
+    host.boot_id = "next"
+    await release_other_boots(host, host.features.addresses.former_addresses)
+    (found,) = (await collect(hosts[0])).containers
+    assert (found.stopped_at, found.exit_code, found.finished) == (None, None, False)
+
+
+async def test_hosts_that_cannot_answer_get_a_warning_each(hosts):
+    one, two, three = hosts
+    await (await Container(one, "wiki/db").start()).stop()
+    one.features.docker.ctx.requesters._installation = None
+    del two.peers.handlers[stopped.LAST_RUNS.name]
+    one.world.down.add(three.me)
+    unreadable, old, down = (await collect(one)).warnings
+    assert "host1: the unit meshd-docker-names cannot read" in unreadable
+    assert "host2: its meshd version" in old
+    assert "host3 does not answer" in down
+
+
+async def test_for_recent_stops_only_hosts_that_lost_an_endpoint_are_asked(hosts):
+    one, two, three = hosts
+
+    async def recent():
+        call = SimpleNamespace(switch=lambda name: name == "recent")
+        found = await stopped.ROUTES[0].handler(one, one.features.diagnose.removals, call)
+        return found.warnings + [each.host for each in found.containers]
+
+    for host in (one, two):
+        await (await Container(host, "wiki/db").start()).stop()
+    del three.peers.handlers[stopped.LAST_RUNS.name]  # asking it would cause a warning
+    assert await recent() == ["host1", "host2"]
+    one.world.time += stopped.RECENT_S + 1
+    del two.peers.handlers[stopped.LAST_RUNS.name]
+    assert await recent() == []
