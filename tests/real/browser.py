@@ -1,6 +1,7 @@
 """A real browser without a window, driven over a pipe by the Chrome DevTools protocol: JSON documents, each with a zero byte
 behind it."""
 
+import base64
 import fcntl
 import json
 import os
@@ -77,6 +78,17 @@ class Browser:
         while not self.ask(expression):
             assert time.monotonic() < until, f"still not: {expression}"
             time.sleep(0.05)
+
+    def click(self, selector: str) -> None:
+        """Click the middle of an element with the mouse."""
+        box = self.ask(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
+        at = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **at)
+
+    def screenshot(self, file: Path) -> None:
+        """Save the visible part of the page as a PNG file."""
+        file.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
 
     def type(self, text: str) -> None:
         """Write into what has the focus."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from browser import Browser, browser
+from mapdata import BLUE, MARKUP, documents, host_id
 
 from meshctl.commands import mappolicy
 from meshctl.commands.map import page
@@ -19,8 +20,6 @@ from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 pytestmark = pytest.mark.long
 
 LONG = "x" * 60
-MARKUP = "<img src=x onerror=alert(1)>\u202e\U0001f980"
-BLUE = "b1" * 16
 
 
 @pytest.fixture(scope="module")
@@ -29,45 +28,11 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
         yield opened
 
 
-def host_id(number: int) -> str:
-    return f"{number:08x}" * 4
-
-
-def documents(hosts: int, endpoints: int, findings: list[dict[str, str]] | None = None) -> dict[str, Any]:
-    """Make what the daemons of a cluster would say: hosts h1 to hN, and endpoints on them in turn, in one network."""
-    members = [
-        {"id": host_id(n), "name": f"h{n}", "address": f"192.0.2.{n % 250}", "state": "alive", "self": n == 1,
-         "degraded": False, "rtt_ms": None if n == 1 else 0.2, "path_mtu": 1500, "version": "1"}
-        for n in range(1, hosts + 1)
-    ]  # fmt: skip
-    found = [
-        {"id": f"{n:032x}", "name": f"web{n}", "host_id": host_id(n % hosts + 1), "network_id": BLUE,
-         "ips": [f"10.1.{n // 250}.{n % 250}/16"]}
-        for n in range(endpoints)
-    ]  # fmt: skip
-    network = {
-        "id": BLUE,
-        "name": "blue",
-        "driver": "overlay",
-        "subnets": ["10.1.0.0/16"],
-        "mtu": 1450,
-        "endpoints": endpoints,
-    }
-    kernel = {"in_sync": True, "missing": 0, "stale": 0}
-    status = {"host": {"id": host_id(1), "name": "h1"}, "health": [], "kernel": kernel}
-    ids = [member["id"] for member in members]
-    paths = {"hosts": ids, "rtt_ms": [[None if a == b else 0.2 for a in ids] for b in ids], "flaws": []}
-    return {
-        "now": {"time": 0, "status": status, "members": members},
-        "records": {"networks": [network], "endpoints": found},
-        "checks": {"doctor": findings or [], "paths": paths},
-    }
-
-
-def show(window: Browser, folder: Path, told: dict[str, Any], width: int = 1280) -> None:
+def show(window: Browser, folder: Path, told: dict[str, Any], width: int = 1280, tab: str = "hosts") -> None:
     file = folder / "map.html"
     file.write_text(page(told), "utf-8")
     window.open(file.as_uri(), width)
+    window.click(f"[data-tab={tab}]")
 
 
 def title(window: Browser) -> str:
@@ -135,7 +100,7 @@ def test_an_address_among_20000_endpoints_is_shown_at_its_host(window: Browser, 
 
 def test_hosts_are_picked_by_keyboard(window: Browser, tmp_path: Path) -> None:
     show(window, tmp_path, documents(30, 30))
-    window.ask("byId('search').focus()")
+    window.ask("document.querySelector('[data-tab=tables]').focus()")
     window.press("Tab", "ArrowRight", "ArrowRight", "Enter")
     assert "h3" in window.ask("byId('picked').innerText")
     assert window.ask("document.activeElement.title") == "h3"
@@ -158,7 +123,7 @@ def test_markup_in_a_name_is_text(window: Browser, tmp_path: Path) -> None:
     told = documents(2, 2)
     del told["records"]["endpoints"][1]["name"]  # then its id stands for it
     told["records"]["networks"][0]["name"] = told["records"]["endpoints"][0]["name"] = MARKUP
-    show(window, tmp_path, told)
+    show(window, tmp_path, told, tab="tables")
     assert window.ask("document.images.length") == 0
     assert window.ask("byId('endpoint-rows').children.length") == 2
     assert MARKUP in window.ask("byId('endpoint-rows').textContent")
@@ -172,6 +137,7 @@ def test_the_served_page_follows_the_cluster(window: Browser, lab: Lab) -> None:
         try:
             assert serving.stdout is not None
             window.open(serving.stdout.readline().strip())
+            window.click("[data-tab=hosts]")
             window.wait("byId('hosts').children.length === 2")
             second.kill()
             window.wait("byId('title').textContent.startsWith('✕ Trouble at host2')")
@@ -197,6 +163,7 @@ def test_a_closed_port_is_shown_with_both_hosts_and_the_direction(window: Browse
             try:
                 assert serving.stdout is not None
                 window.open(serving.stdout.readline().strip())
+                window.click("[data-tab=hosts]")
                 window.wait("byId('problems').innerText.includes('from host1 to host2')")
                 assert "from host2 to host1" not in window.ask("byId('problems').innerText")
                 assert title(window) == "✕ Trouble at host1 and host2"
@@ -249,15 +216,17 @@ def test_containers_are_grouped_by_compose_project_and_service(window: Browser, 
         endpoint["labels"] = dict(zip(keys, place.split(), strict=False))
     endpoints.append(endpoints[0] | {"id": "e" * 32})  # a second interface of the same container
     endpoints[1]["readiness_reason"] = "it was drained"
-    show(window, tmp_path, told)
+    show(window, tmp_path, told, tab="tables")
     assert window.ask("byId('project-rows').innerText.trim().split('\\n').map(each => each.trim())") == [
         "blog\tweb\t1\th2\tblue",
         "shop\tdb\t1\th2\tblue",
         "shop\tweb\t3, 1 not ready\th1 \u00d72, h2\tblue",
         "shop\tweb (one-off)\t1\th1\tblue",
     ]
+    window.click("[data-tab=hosts]")
     tile = window.ask("byId('hosts').children[0].innerText").splitlines()
     assert tile[2:] == ["shop: web \u00d72, web (one-off)", "blue web6"]
+    window.click("[data-tab=tables]")
     window.press("/")
     window.type("blog")
     assert window.ask("byId('project-rows').children.length") == 1
@@ -268,8 +237,10 @@ def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
 ) -> None:
     hostile = {**DENIED[0], "from_selector": "", "from": MARKUP, "remedy": ""}
     drawn = {"networks": mappolicy.grouped(ENTRIES, [*DENIED, hostile], SERVICES), "warnings": []}
-    show(window, tmp_path, documents(3, 6) | {"flows": drawn})
-    counts = [window.ask(f"document.querySelectorAll('#flows .{each}').length") for each in flows.VERDICTS]
+    show(window, tmp_path, documents(3, 6) | {"flows": drawn}, tab="policy")
+    counts = [
+        window.ask(f"document.querySelectorAll('#flows .{each}').length") for each in mappolicy.VERDICTS
+    ]
     assert counts == [3, 1, 3]
     assert DENIED[0]["remedy"] in window.ask("document.querySelector('#flows table').textContent")
     assert window.ask("document.querySelectorAll('img').length") == 0

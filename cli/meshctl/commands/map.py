@@ -37,6 +37,7 @@ ENDPOINT_FIELDS = (
     "labels",
     "readiness_reason",
 )
+GRAPH_SCRIPTS = ("mapmodel.js", "maplayout.js", "mapgraph.js")  # inserted into the script of map.html
 REQUEST_S = 10.0  # time limit for a browser to send its request
 
 
@@ -52,7 +53,7 @@ REQUEST_S = 10.0  # time limit for a browser to send its request
 )
 @click.pass_obj
 def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None) -> None:  # noqa: A001
-    """Show the cluster's hosts, networks, services, endpoints and problems as a web page.
+    """Show who talks to whom, and the cluster's hosts, services and problems, as a web page.
 
     The page is written to FILE, or served live with --serve. Anyone who has the file or the URL can see all
     names and addresses.
@@ -106,18 +107,33 @@ def _checks(client: Client) -> dict[str, Any]:
     return found
 
 
+def _optional(client: Client, route: str, key: str, subject: str) -> dict[str, Any]:
+    """Fetch a route that the page can do without. On failure, ``key`` is empty and a warning says why."""
+    try:
+        return dict(client.get(route))
+    except NotFound:
+        why = "this host's daemon is too old to report them. Upgrade meshd"
+    except Failed as error:
+        why = error.what
+    return {key: [], "warnings": [f"{subject} are not shown: {why}"]}
+
+
 PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
     "now": _now,
     "records": _records,
     "checks": _checks,
     "flows": mappolicy.fetch,
+    "traffic": lambda client: _optional(client, "flows", "flows", "Connections"),
+    "stopped": lambda client: _optional(client, "stopped", "containers", "Stopped containers"),
 }
 """The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 
 
 def page(parts: dict[str, Any]) -> str:
     """Render the page with the data ``parts`` embedded. Without any, the page polls its server for data."""
-    template = resources.files("meshctl.commands").joinpath("map.html").read_text("utf-8")
+    folder = resources.files("meshctl.commands")
+    graph = "\n".join(folder.joinpath(name).read_text("utf-8") for name in GRAPH_SCRIPTS)
+    template = folder.joinpath("map.html").read_text("utf-8").replace("@graph@", graph)
     # Escape "<", so that a user-supplied name cannot close the page's <script> element.
     data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")
     before, after = template.replace("@policy@", policy(template)).split("@data@")

@@ -64,6 +64,16 @@ def test_the_file_has_what_the_daemon_said_and_no_name_can_leave_its_place(clust
     assert found["checks"] == {"paths": PATHS, "error": "nothing is at /v1/doctor?all=1"}
 
 
+def test_the_page_says_why_it_lacks_flows_or_stopped_containers(cluster, meshctl, tmp_path):
+    cluster.answers["GET /v1/stopped"] = 503, {"error": "meshd is starting"}
+    file = tmp_path / "map.html"
+    assert meshctl("map", str(file)).exit_code == 0
+    found = data_of(file.read_text())
+    assert found["traffic"]["flows"] == found["stopped"]["containers"] == []
+    assert "daemon is too old" in found["traffic"]["warnings"][0]
+    assert found["stopped"]["warnings"] == ["Stopped containers are not shown: meshd is starting"]
+
+
 def test_the_page_loads_nothing_and_runs_only_its_own_script(cluster, meshctl, tmp_path):
     file = tmp_path / "map.html"
     meshctl("map", str(file))

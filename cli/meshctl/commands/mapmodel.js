@@ -1,0 +1,169 @@
+/* --- the graph's nodes and edges, derived from the daemon's responses --- */
+const RECENT_S = 24 * 3600;  // a container that stopped earlier no longer counts as a problem
+const HISTORY_MAX = 10000;  // flows that a live page remembers
+const STOP_CODES = [0, 137, 143];  // the exit codes after `docker stop`
+const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
+const STATES = ["denied", "unanswered", "audit", "ok", "backend", "past"];  // of edges, worst first
+const FAILURES = {denied: ["✕", "denied"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
+const EXTERNAL = {outside: "outside", unknown: "unused address", host: "hosts"};  // node titles, by the party's kind
+// The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
+const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
+
+const flowHistory = new Map();  // least recently seen first
+const unique = items => [...new Set(items)];
+const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
+const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
+const ensure = (map, key, initial) => map.get(key) ?? map.set(key, initial).get(key);
+
+/** Add a response to the history. External addresses share an entry, so that visitors cannot displace other flows. */
+function remember({flows, time}) {
+  for (const flow of flows) {
+    const ends = [flow.from, flow.to].map(party => [party.kind, EXTERNAL[party.kind] ? "" : party.name]);
+    const key = JSON.stringify([flow.network, ends, flow.port]);
+    flowHistory.delete(key);
+    flowHistory.set(key, {...flow, state: "past", was: flow.state, seen: time});
+    if (flowHistory.size > HISTORY_MAX) flowHistory.delete(flowHistory.keys().next().value);
+  }
+}
+
+/** Format a time, with the date unless it is today. */
+function clock(seconds) {
+  const date = new Date(seconds * 1000), today = date.toDateString() === new Date().toDateString();
+  return date.toLocaleString("en-GB", {hour: "2-digit", minute: "2-digit", ...today ? {} : {day: "numeric", month: "short"}}).replace(",", "");
+}
+const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
+
+/** Groups (projects, namespaces and networks), their nodes (containers with their replicas), and the edges between nodes. */
+class Graph {
+  groups = new Map();
+  nodes = new Map();
+  edges = new Map();
+  index = new Map();  // nodes by endpoint id, "host HOST NAME", "network NETWORK NAME" and "service NETWORK NAME"
+
+  constructor() {
+    for (const endpoint of said.records.endpoints) this.addEndpoint(endpoint);
+    for (const container of said.stopped?.containers ?? []) this.addStopped(container);
+    for (const service of cluster.services.values()) this.addService(service);
+    const {flows = [], time} = trouble ? {} : said.traffic ?? {};
+    for (const flow of flows) this.addFlow(flow);
+    for (const flow of flowHistory.values()) if (flow.seen !== time) this.addFlow(flow);
+    for (const node of this.nodes.values()) Object.assign(node, health(node));
+    for (const group of this.groups.values()) group.level = LEVELS.find(level => group.nodes.some(node => node.level === level));
+  }
+
+  group(kind, name) {
+    const id = `${kind} ${name}`;
+    return ensure(this.groups, id, {id, kind, name, nodes: []});
+  }
+
+  node(group, name, kind = "container") {
+    const id = `${group.id}/${kind} ${name}`;
+    if (!this.nodes.has(id)) {
+      this.nodes.set(id, {id, group, name, kind, running: new Map(), stopped: new Map(), services: [], edges: [], parties: new Set()});
+      group.nodes.push(this.nodes.get(id));
+    }
+    return this.nodes.get(id);
+  }
+
+  containerNode({name, host, network, project, service}) {
+    const [, pod, namespace] = name.match(/^(.+)\.([^.]+)\.pod$/) ?? [], keys = [`host ${host} ${name}`, `network ${network} ${name}`];
+    if (pod) return this.node(this.group("namespace", namespace), pod.replace(POD_SUFFIX, ""));
+    const node = project ? this.node(this.group("project", project), service || name)
+      : this.index.get(keys[0]) ?? this.index.get(keys[1]) ?? this.node(this.group("network", network), name);
+    for (const key of keys) this.index.set(key, node);
+    return node;
+  }
+
+  addEndpoint(endpoint) {
+    const member = cluster.hosts.get(endpoint.host_id), host = member?.name ?? "?", name = label(endpoint);
+    const network = cluster.networks.get(endpoint.network_id)?.name ?? "?";
+    const node = this.containerNode({name, host, network, project: projectOf(endpoint), service: composeService(endpoint)});
+    const container = ensure(node.running, `${host} ${name}`, {name, host, ips: [], networks: [], hostFailed: member?.state === "failed"});
+    container.ips.push(...endpoint.ips ?? []);
+    container.networks.push(network);
+    container.problem ||= container.hostFailed ? "its host has failed" : endpoint.why || endpoint.readiness_reason;
+    node.group.active = true;
+    this.index.set(endpoint.id, node);
+  }
+
+  addStopped(container) {
+    const node = this.containerNode(container);
+    const replaced = [...node.running.values()].some(each => each.name === container.name);
+    if (!replaced) node.stopped.set(`${container.host} ${container.name}`, container);
+  }
+
+  /** A service shares the node of its backends if they have only one, or else gets its own. */
+  addService(service) {
+    const backends = unique(service.backends.map(each => this.index.get(each.id)).filter(Boolean));
+    const groups = unique(backends.map(node => node.group));
+    const group = groups.length === 1 ? groups[0] : this.group(service.project ? "project" : "network", service.project || service.network);
+    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && node.stopped.size);
+    const node = shared.length === 1 ? shared[0] : this.node(group, service.name, "service");
+    node.services.push(service);
+    this.index.set(`service ${service.network} ${service.name}`, node);
+    for (const backend of backends) if (backend !== node) this.link(node, backend, "backend");
+  }
+
+  /** Return the node of a flow's caller or callee, unless that party is external. */
+  partyNode({kind, name, project, hosts, network}) {
+    if (EXTERNAL[kind]) return null;
+    if (kind === "compose") return this.node(this.group("project", project), name.slice(project.length + 1));
+    if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
+    return this.containerNode({name, network, host: hosts[0]});
+  }
+
+  /** Each group has its own nodes for external callers and callees, which keeps their lines short. */
+  addFlow(flow) {
+    const parties = [flow.from, flow.to], known = parties.map(party => this.partyNode(party));
+    const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
+    const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind], i ? "callee" : "caller"));
+    parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));
+    this.link(...ends, flow.state).flows.push(flow);
+  }
+
+  link(from, to, state) {
+    const id = `${from.id} → ${to.id}`, isNew = !this.edges.has(id), edge = ensure(this.edges, id, {id, from, to, state, flows: []});
+    if (isNew) for (const node of unique([from, to])) node.edges.push(edge);
+    if (byState({state}, edge) < 0) edge.state = state;
+    return edge;
+  }
+}
+
+/** Return a node's level, its `status` in a few words, and `where` it runs. */
+function health(node) {
+  const running = [...node.running.values()], parties = [...node.parties], [service] = node.services;
+  const stopped = [...node.stopped.values()].sort((a, b) => a.finished - b.finished || b.stopped_at - a.stopped_at);
+  const missing = stopped.filter(each => !each.finished && said.now.time - (each.stopped_at ?? said.now.time) < RECENT_S);
+  const list = words => words.length > 3 ? `${words.length} hosts` : words.sort(alphabet.compare).join(", ");
+  if (running.length) {
+    const ready = running.filter(each => !each.problem).length, total = running.length + missing.length;
+    let status = total > 1 ? `${ready} of ${total} ready` : ready ? "ready" : "not ready";
+    const failed = running.filter(each => each.hostFailed);
+    if (failed.length === total) status = "state unknown";  // containers outlive their host's daemon
+    const hosts = list(unique((failed.length ? failed : running).map(each => cluster.short(each.host))));
+    return {level: ready === total ? "ok" : ready ? "warn" : "fail", status, where: failed.length ? `${hosts} failed` : hosts};
+  }
+  if (stopped.length) {
+    const [last] = stopped, {active, kind} = node.group;
+    let level = "idle";
+    if (missing.length && (active || !STOP_CODES.includes(last.exit_code ?? 0))) level = "warn";
+    if (missing.length && active && kind === "project" && last.stopped_at) level = "fail";
+    return {level, status: last.finished ? "finished" : "stopped", where: lastRan(last), since: last.stopped_at};
+  }
+  if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
+  if (service) return {level: "warn", status: "no backends", where: "service"};
+  return {level: "idle", status: parties.length ? "" : "removed", where: parties.length > 1 ? "several addresses" : parties.join()};
+}
+
+const fullName = node => node.parties.size ? node.name : `${node.group.name}/${node.name}`;
+
+/** List the broken nodes, worst and latest first, and then the failing calls. Denying a stranger is no problem. */
+function graphProblems({nodes, edges}) {
+  const broken = [...nodes.values()].filter(node => ["fail", "warn"].includes(node.level));
+  const failing = [...edges.values()].filter(({state, from}) => state === "unanswered" || state === "denied" && from.kind !== "caller");
+  broken.sort((a, b) => byLevel(a, b) || (b.since ?? 0) - (a.since ?? 0) || byName(a, b));
+  return [
+    ...broken.map(node => ({id: node.id, level: node.level, text: `${fullName(node)}: ${node.status}`, where: node.where})),
+    ...failing.map(({id, from, to, state}) => ({id, level: "warn", text: `${fullName(from)} → ${fullName(to)}: ${state}`})),
+  ];
+}
