@@ -79,12 +79,19 @@ class OffloadShape(msgspec.Struct, frozen=True):
     detail: str
 
 
+class UnhealthyShape(msgspec.Struct, frozen=True, order=True):
+    """A container that fails Docker's or a service's health check."""
+
+    name: str
+    host: str
+
+
 class StatusShape(msgspec.Struct, frozen=True):
     """The summary shown by ``meshctl status``.
 
     Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
     ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
-    host is on no encrypted network.
+    host is on no encrypted network. ``unhealthy`` covers the whole cluster.
     """
 
     ready: bool
@@ -104,6 +111,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     services: int
     network_policy: NetworkPolicyShape
     acceleration: AccelerationShape
+    unhealthy: list[UnhealthyShape]
 
 
 def status(
@@ -139,7 +147,14 @@ def status(
         services=len(service_table),
         network_policy=network_policy(pod_enforcer),
         acceleration=accelerator.status(),
+        unhealthy=unhealthy(cluster),
     )
+
+
+def unhealthy(tables: Tables) -> list[UnhealthyShape]:
+    """List each unhealthy container once, although it may have several endpoints."""
+    endpoints = tables.endpoints.unhealthy.values()
+    return sorted({UnhealthyShape(each.name, tables.host_name(each.host)) for each in endpoints})
 
 
 def _offload(tables: Tables, offload: Offload) -> list[OffloadShape]:

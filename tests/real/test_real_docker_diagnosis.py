@@ -327,43 +327,40 @@ def test_a_port_that_docker_publishes_leads_to_its_container(site):
         assert not site.trace(case)[0]
 
 
-START_WEB = ("host2: docker start web",)
 CRASHING = (
     BOTH[1].replace("-d", "-d --restart always").replace("'echo", "'test -e /tmp/broken && exit 1; echo")
 )
-GONE = {  # the fault, the host and status of the container, and the repair
-    "stopped": ((*BOTH, "host2: docker stop -t 0 web"), "host2", "Exited", START_WEB),
-    "killed": ((*BOTH, "host2: docker kill web"), "host2", "Exited", START_WEB),
-    "stopped client": ((*BOTH, "host1: docker kill app"), "host1", "Exited", ("host1: docker start app",)),
+GONE = {  # the fault, the container's host, and the repair if starting it is not enough
+    "stopped": ((*BOTH, "host2: docker stop -t 0 web"), "host2", ()),
+    "killed": ((*BOTH, "host2: docker kill web"), "host2", ()),
+    "stopped client": ((*BOTH, "host1: docker kill app"), "host1", ()),
     "restarting": (
         (BOTH[0], CRASHING, "host2: docker exec web sh -c '>/tmp/broken'", "host2: docker restart -t 0 web"),
-        "host2", "Restarting", ("host2: docker rm -f web", BOTH[1]),
+        "host2", ("host2: docker rm -f web", BOTH[1]),
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("name", GONE)
 def test_the_hint_for_a_removed_endpoint_leads_to_its_container(site, name):
-    script, where, status, repair = GONE[name]
+    script, where, repair = GONE[name]
     case, host = Case(script[:2]), site.engines["host1"].host
-    hint = (
-        rf"on {where} was removed from network blue at .* UTC. On {where}, .*`docker (.*)`.*start or attach"
-    )
+    hint = rf"last ran on {where}, until .*\n.*on {where}, .*`docker (logs .*)`, then run `docker (start .*)`"
+
+    commands = []
 
     def explained():
         done = host.meshctl("trace", "app", "web", "--port", "8000")
         found = re.search(hint, done.stderr)
-        return (
-            found
-            and advised({"remedy": done.stderr}, "and start or attach it again")
-            and done.returncode == EXIT_FAILED
-            and status in site.engines[where].well(*found[1].split())
-        )
+        commands[:] = found.groups() if found else ()
+        return done.returncode == EXIT_FAILED and found
 
     with site.set_up(case):
         site.run(script[2:])
-        wait_for("the printed command shows the container", 3 * SETTLE_S, explained)
-        site.run(repair)
+        wait_for("trace names the container", 3 * SETTLE_S, explained)
+        logs, start = commands
+        site.engines[where].well(*logs.split())
+        site.run(repair or [f"{where}: docker {start}"])
         wait_for("traffic flows", SETTLE_S, lambda: site.flows(case))
 
 

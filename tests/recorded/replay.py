@@ -11,7 +11,7 @@ import trio.testing
 from meshd.core.state import readiness
 from meshd.core.wire.items import decode_item
 from meshd.errors import Unavailable
-from meshd.features.diagnose import ping, relay, trace
+from meshd.features.diagnose import ping, relay, stopped, trace
 from meshd.features.diagnose.facts import Silence
 from meshd.features.diagnose.requests import PingRequest, TraceRequest
 from meshd.features.dns import outage
@@ -74,6 +74,8 @@ async def replay(recording):
         return msgspec.convert(found["answers"], dict[str, query.answer])
 
     async def ask(_cluster, host, query, request):
+        if query is stopped.LAST_RUNS and query_key(query, host, request) not in unused:
+            return []  # no container of a runtime had stopped in these labs
         if "error" in (found := outcome(query_key(query, host, request))):
             raise Unavailable(found["error"])
         return msgspec.convert(found["answer"], query.answer)

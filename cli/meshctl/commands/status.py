@@ -1,5 +1,6 @@
 """``meshctl status``: summarises the health of this host and the cluster, with a remedy for each problem."""
 
+import contextlib
 import shlex
 from typing import Any
 
@@ -7,12 +8,13 @@ import click
 
 from meshctl import terminal
 from meshctl.client import Client
+from meshctl.errors import CommandError
 from meshctl.output import Invocation, forget_command
 from meshctl.table import coloured_state, format_quantity, pairs, printable
 
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
-SHOWN = 5  # maximum number of hosts named in one line
+SHOWN = 5  # maximum number of hosts or containers named in one line
 
 
 @click.command()
@@ -24,6 +26,9 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
 
     Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
     in both cases.
+
+    It also counts and names the containers that are unhealthy, or that stopped in the last hour. They do not
+    count as problems, because a container may be stopped on purpose.
     """
     if dismiss:
         invocation.client.delete("replaced")
@@ -37,6 +42,13 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
+    containers = {"unhealthy": _containers(found.get("unhealthy") or []), "stopped": _stopped(client, found)}
+    notes = []
+    for state, names in containers.items():
+        if names:
+            figures += f", {_count(len(names), f'{state} container')}"
+            more = f" and {len(names) - SHOWN} more (meshctl map)" if len(names) > SHOWN else ""
+            notes.append(f"{state}: {', '.join(names[:SHOWN])}{more}")
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
     figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
@@ -45,11 +57,25 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     figures += "; acceleration is starting" if acceleration.get("problem") == "starting" else ""
     troubles = _problem_lines(client, found)
     if not troubles:
-        return ["; ".join([f"all is well on {name}: {figures}", *drained])]
+        return ["; ".join([f"all is well on {name}: {figures}", *drained]), *notes]
     lines = [
         coloured_state(line, 0, line.partition(":")[0]) if terminal.colours() else line for line in troubles
     ]
-    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
+    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained, *notes]
+
+
+def _stopped(client: Client, found: dict[str, Any]) -> list[str]:
+    """Name the containers that have stopped recently, except for finished jobs."""
+    if "unhealthy" in found and found.get("ready"):  # an earlier daemon has neither that key nor the route
+        with contextlib.suppress(CommandError):  # the rest of the status matters more
+            stopped = client.get("stopped", recent=1)["containers"]
+            return _containers([each for each in stopped if not each["finished"]])
+    return []
+
+
+def _containers(entries: list[dict[str, Any]]) -> list[str]:
+    """Name each container once, although it may have an entry for each of its networks."""
+    return [*dict.fromkeys(printable(f"{each['name']} on {each['host']}") for each in entries)]
 
 
 def _rules(policy: dict[str, Any]) -> str:

@@ -58,6 +58,9 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
     that IPv6 works if both have IPv6 addresses. A failure of these checks is a warning, and does not
     change the exit status.
 
+    Name a Compose service as PROJECT/SERVICE if several projects have it. If FROM or TO has stopped, the
+    command says on which host it last ran, and until when.
+
     If several endpoints have the name, or a service has several backends, it tests each of them.
 
     For a service, it lists the backends and why any is unused, and tests the first TCP port by default.

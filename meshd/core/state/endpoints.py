@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Set
 
+from meshd.core.state import readiness
 from meshd.core.state.indexed import IndexedDict, pop_nested
 from meshd.model import Endpoint, EndpointId, HostId, NetworkId
 
@@ -14,6 +15,9 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         super().__init__()
         self._hosts: dict[NetworkId, dict[HostId, None]] = {}
         self._networks: dict[HostId, dict[NetworkId, None]] = {}
+        self.unhealthy: dict[
+            EndpointId, Endpoint
+        ] = {}  # those that fail Docker's or a service's health check
 
     def count_by_host(self, network: NetworkId) -> Counter[HostId]:
         """Count a network's endpoints by host."""
@@ -52,9 +56,12 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         super()._add_to_index(key, value)
         self._hosts.setdefault(value.network, {})[value.host] = None
         self._networks.setdefault(value.host, {})[value.network] = None
+        if readiness.fails_checks(value):
+            self.unhealthy[key] = value
 
     def _remove_from_index(self, key: EndpointId, value: Endpoint) -> None:
         super()._remove_from_index(key, value)
+        self.unhealthy.pop(key, None)
         if not self.at(value.network, value.host):
             pop_nested(self._hosts, value.network, value.host)
             pop_nested(self._networks, value.host, value.network)

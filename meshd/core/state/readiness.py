@@ -140,6 +140,13 @@ def overall(endpoint: Endpoint) -> Readiness:
     return found
 
 
+def fails_checks(endpoint: Endpoint) -> bool:
+    """Return whether an endpoint fails a health check, unless it is starting, stopping, paused or drained."""
+    if endpoint.health == Health.UNHEALTHY:
+        return not endpoint.draining
+    return bool(checkresults.failed(endpoint)) and _own_readiness(endpoint) is READY
+
+
 def backends(
     service: Service, network: Network, endpoints: Iterable[tuple[EndpointId, Endpoint]], reach: Reach
 ) -> list[Backend]:

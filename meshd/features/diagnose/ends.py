@@ -97,6 +97,6 @@ def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Re
 def _dns_name(trace: Trace, name: str) -> str:
     """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
     network = trace.cluster.networks.get(trace.network or b"")
-    if network is None or not is_ours(network) or pods.namespace_of(trace.source.name):
+    if "/" in name or network is None or not is_ours(network) or pods.namespace_of(trace.source.name):
         return ""
     return f"{name}.{network.name}.{DOMAIN}".lower()

@@ -51,7 +51,12 @@ class LastRun(msgspec.Struct, frozen=True):
     container: StoppedContainer
     network: NetworkId
     labels: Labels
-    exists: bool  # Docker confirms that the container is stopped, rather than removed or disconnected
+    docker_name: str = ""  # set only if the container ``exists``
+
+    @property
+    def exists(self) -> bool:
+        """Whether Docker confirms that the container is stopped, rather than removed or disconnected."""
+        return bool(self.docker_name)
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -66,7 +71,9 @@ LAST_RUNS = query.Query("last-runs", Question, list[LastRun], timeout_s=2.0)
 
 def names_of(container: StoppedContainer) -> set[str]:
     """Return the names and addresses by which an operator may refer to a container."""
-    return {container.name, *container.aliases, *container.ips, f"{container.project}/{container.service}"}
+    names = {container.name, *container.aliases}
+    qualified = (f"{container.project}/{name}" for name in names if container.project)
+    return {*names, *qualified, *container.ips}
 
 
 async def last_runs(

@@ -18,6 +18,7 @@ from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.core.state.networks import vips
 from meshd.core.swim.members import State
 from meshd.errors import Conflict, NotFound
+from meshd.features.diagnose import absent
 from meshd.features.diagnose.context import Context
 from meshd.features.diagnose.facts import End, Seen, Survey
 from meshd.features.diagnose.faults import Cause, Fault
@@ -28,7 +29,17 @@ from meshd.features.services import lancheck
 from meshd.features.services.model import lanholders, spec
 from meshd.features.services.model.table import Backend
 from meshd.features.services.ports import hostports
-from meshd.model import UNKNOWN_NETNS, EndpointId, HostId, Network, NetworkId, Service, text_first, text_ip
+from meshd.model import (
+    UNKNOWN_NETNS,
+    Endpoint,
+    EndpointId,
+    HostId,
+    Network,
+    NetworkId,
+    Service,
+    text_first,
+    text_ip,
+)
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import EventBus
 from meshd.system.agent.tables import Tables
@@ -92,10 +103,14 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     """
     cluster, text, ip, on = context.cluster, request.target, packed(request.target), context.cluster.endpoints
     sources, named = await endpoints_named(cluster, request.source), await endpoints_named(cluster, text)
-    # A source endpoint may have been removed while we awaited the search for the target.
-    if not (sources := [id_ for id_ in sources if id_ in on]):
+    # Endpoints may be removed during each await.
+    networks = frozenset(on[id_].network for id_ in named).union(_services_named(context, text))
+    sources = await absent.of_one_project(context, request, _live(cluster, sources), networks)
+    if ip is None and (sources := _live(cluster, sources)):
+        await _check_not_stopped(context, text, sources, _live(cluster, named))
+    sources, named = _live(cluster, sources), _live(cluster, named)
+    if not sources:
         return await _from_outside(context, request)
-    _check_not_stopped(context, text, _local_first(cluster, sources), named)
     if service := _service(context, request, sources, named):
         return service
     shared = {on[id_].network for id_ in sources} & {on[id_].network for id_ in named}
@@ -107,7 +122,7 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     if targets:
         beside = [id_ for id_ in targets if on[id_].network == source.network and id_ != from_id]
         preferred = _local_first(cluster, beside or targets)
-        replicas = beside and all(text in (on[id_].name, *on[id_].aliases) for id_ in preferred)
+        replicas = beside and all(_has_name(on[id_], text) for id_ in preferred)
         to_id = min(preferred) if replicas and any_replica else only(cluster, text, preferred)
         ends = pair(cluster, from_id, to_id, ip)
         return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
@@ -117,25 +132,30 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
 
 
-def _check_not_stopped(
+def _live(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
+    return [id_ for id_ in ids if id_ in tables.endpoints]
+
+
+async def _check_not_stopped(
     context: Context, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
 ) -> None:
-    """Raise NotFound if a name belongs to the source's Compose project, and no container there has it."""
-    cluster, directory = context.cluster, context.resolver.directory
-    client = directory.client_with(sources, ())
-    is_own = client and compose.is_reserved(name.lower(), client.networks, client.reserved)
-    running = {compose.origin(labels).project for _, labels in _labels(cluster, named)}
-    if (
-        client
-        and is_own
-        and client.project not in running
-        and not any(directory.meaning(client, name.lower()))
-    ):
-        raise NotFound(
-            f"no endpoint {name[:80]!r} in the Compose project {client.project}",
-            f"{_removed(cluster.events, name) or 'start its container'}. If the project no longer has that "
-            "service, run `docker compose down` on the caller's host and start the project again",
-        )
+    """Raise NotFound if a name means a stopped container, unless the source's own service has the name."""
+    on, services = context.cluster.endpoints, _services_named(context, name)
+    project = compose.origin(on[sources[0]].labels).project
+    ids = [services[on[id_].network] for id_ in sources if on[id_].network in services]
+    if all("/" not in name and context.services.is_foreign(id_, project) for id_ in ids):
+        await absent.check_target(context, name, sources, named, is_service=bool(ids))
+
+
+def _services_named(context: Context, text: str) -> dict[NetworkId, bytes]:
+    """Return the ids of the services with an address, NAME or NETWORK/NAME, by network."""
+    ip, shown = packed(text), context.cluster.networks.display_name
+    network, _, name = text.rpartition("/")
+    return {
+        service.network: id_
+        for id_, service in context.services.items()
+        if ip in service.ips or (service.name == name.lower() and network in ("", shown(service.network)))
+    }
 
 
 def _labels(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId, Labels]]:
@@ -147,20 +167,14 @@ def _service(
 ) -> Trace | None:
     """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
     cluster, table, ip = context.cluster, context.services, packed(request.target)
-    network, _, name = request.target.rpartition("/")
-    ids = {
-        service.network: id_
-        for id_, service in table.items()
-        if ip in service.ips
-        or (service.name == name.lower() and network in ("", cluster.networks.display_name(service.network)))
-    }
+    ids = _services_named(context, request.target)
     if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
         return None
     source = cluster.endpoints[from_id := _source(cluster, request.source, sources, None)]
     service = table[id_ := ids[source.network]]
     rivals = [each for each in named if cluster.endpoints[each].network == source.network]
     project = compose.origin(source.labels).project
-    foreign = not (ip or network) and table.is_foreign(id_, project)
+    foreign = not (ip or "/" in request.target) and table.is_foreign(id_, project)
     if not compose.meaning(project, {id_: foreign}, _labels(cluster, rivals)).services:
         return None
     ip = ip or next((a for a in service.ips for b in source.ips if len(a) == len(b)), service.ips[0])
@@ -172,7 +186,13 @@ def _service(
 async def _from_outside(context: Context, request: TraceRequest) -> Trace:
     """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
     cluster, client, ip = context.cluster, packed(request.source), packed(request.target)
-    removed = _removed(cluster.events, text_ip(client) if client else request.source)
+    name = text_ip(client) if client else request.source
+    is_inside = not client or any(
+        is_ours(each) and contains(each, client) for each in cluster.networks.values()
+    )
+    if is_inside and (runs := await absent.runs_of(cluster, name)):
+        raise absent.not_running(cluster, name, runs[0])
+    removed = _removed(cluster.events, name)
     if client and ip and len(client) == len(ip) and not removed:
         source, target = (End(text_ip(each), text_ip(each)) for each in (client, ip))
         if len(hosts := await hosts_at(context, target.ip)) == 1:
@@ -226,7 +246,10 @@ def same_container(tables: Tables, one: str, other: str) -> bool:
 
 
 def _removed(events: EventBus, text: str) -> str:
-    """Return a hint about the last removed endpoint with this name or address, or "" if no event has one."""
+    """Return a hint about the last removed endpoint with this name or address, or "" if no event has one.
+
+    This covers endpoints without a last run: those of `meshctl attach`, and of hosts that do not answer.
+    """
     for event in reversed(events.recent()):
         if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
             when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
@@ -282,14 +305,22 @@ async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
     named: list[EndpointId] = []
     by_prefix: list[EndpointId] = []
     for number, (id_, endpoint) in enumerate(list(tables.endpoints.items()), 1):
-        if text == endpoint.name or text in endpoint.aliases or ip in endpoint.ips:
+        if _has_name(endpoint, text) or ip in endpoint.ips:
             named.append(id_)
         if id_.hex().startswith(start):
             (by_id if len(start) == 2 * len(id_) else by_prefix).append(id_)
         if not number % SEARCHED_AT_ONCE:
             await trio.lowlevel.checkpoint()
     found = by_id or named or (by_prefix if len(start) >= ID_PREFIX_MIN_CHARS else [])
-    return [id_ for id_ in found if id_ in tables.endpoints]  # some may have gone meanwhile
+    return _live(tables, found)  # some may have gone meanwhile
+
+
+def _has_name(endpoint: Endpoint, text: str) -> bool:
+    """Return whether ``text`` is an endpoint's name or alias, alone or as in PROJECT/SERVICE."""
+    project, slash, name = text.rpartition("/")
+    if name != endpoint.name and name not in endpoint.aliases:
+        return False
+    return not slash or project == compose.origin(endpoint.labels).project
 
 
 def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:

@@ -14,8 +14,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from meshd.core.state import labels
 from meshd.errors import BadRequest, NotFound
 from meshd.features.diagnose import (
+    absent,
     clients,
     collect,
     faults,
@@ -26,11 +28,12 @@ from meshd.features.diagnose import (
     policy,
     published,
     services,
+    stopped,
     targets,
 )
 from meshd.features.diagnose.context import Context
 from meshd.features.diagnose.facts import Path, Verdict
-from meshd.features.diagnose.faults import Finding, Passed, Summary, best
+from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed, Summary, best
 from meshd.features.diagnose.path import examine, outcome
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.targets import Trace
@@ -44,7 +47,7 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
     trace = await targets.resolve(context, request)
     if request.lookup is not None:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
-    if blocked := clients.confinement(trace):
+    if blocked := clients.confinement(trace) or await _stopped_target(trace):
         return faults.verdict([*_ends(trace), blocked])
     answered = request.reply is not None and request.reply.answer == "answered"
     entry = await published.locate(trace, ask=not answered)
@@ -58,6 +61,27 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
     return faults.verdict(await paused.review(trace, behind, await clients.review(trace, found)))
+
+
+async def _stopped_target(trace: Trace) -> Fault | None:
+    """Return a fault for a stopped container's address, or for a service whose backends have all stopped."""
+    cluster, service = trace.cluster, trace.service
+    if service is not None and not trace.backends:
+        cause, symptom = Cause.BACKENDS, f"service {service.name} has no backend"
+        runs, _ = await stopped.last_runs(
+            cluster, stopped.Question(() if service.selector else (service.name,))
+        )
+        runs = [run for run in runs if run.exists and labels.matches(run.labels, service.selector)]
+    elif trace.barred is not None and not trace.target.id:
+        cause, symptom = Cause.RULES, trace.barred.detail
+        runs = await absent.runs_of(cluster, trace.target.ip)
+    else:
+        return None
+    for run in runs:
+        if run.network == trace.network:
+            what, remedy = absent.describe(cluster, run)
+            return Fault(cause, f"{symptom}: {what}", run.container.host, remedy)
+    return None
 
 
 def _ends(trace: Trace) -> Iterator[Finding]:

@@ -61,12 +61,12 @@ def _is_connected(tables: Tables, former: FormerAddress, saved: "Saved") -> bool
 
 
 def _last_run(tables: Tables, former: FormerAddress, saved: "Saved | None") -> LastRun | None:
-    """Combine a record with Docker's state of a stopped container. Return None for `compose run`."""
+    """Combine a record with Docker's state of a stopped container. Skips `compose run` and laptops."""
     origin = compose.origin(former.labels)
     # A container that fails at once has ended before meshd learns its labels.
     if not origin.project and saved and (labels := saved.Config.Labels) and labels.one_off:
         origin = compose.Origin(labels.project, labels.service, labels.one_off == "True")
-    if origin.one_off:
+    if origin.one_off or former.container.runtime not in (OWNER, "cni"):
         return None
     if saved and not _is_connected(tables, former, saved):
         saved = None
@@ -87,4 +87,4 @@ def _last_run(tables: Tables, former: FormerAddress, saved: "Saved | None") -> L
         with contextlib.suppress(ValueError):
             if (ended := datetime.fromisoformat(state.FinishedAt).timestamp()) > 0:
                 container = replace(container, stopped_at=ended)
-    return LastRun(container, former.network, former.labels, exists=saved is not None)
+    return LastRun(container, former.network, former.labels, saved.Name.removeprefix("/") if saved else "")

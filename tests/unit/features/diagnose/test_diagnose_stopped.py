@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshd.api.status import UnhealthyShape, unhealthy
 from meshd.features.diagnose import stopped
 from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, collect
 from meshd.features.endpoints.detach import release_other_boots
@@ -86,6 +87,18 @@ async def test_hosts_that_cannot_answer_get_a_warning_each(hosts):
     assert "host1: the unit meshd-docker-names cannot read" in unreadable
     assert "host2: its meshd version" in old
     assert "host3 does not answer" in down
+
+
+async def test_only_failed_health_checks_make_a_container_unhealthy(hosts):
+    for network in ("wiki", "blog"):
+        await Container(hosts[1], "wiki/db", network).start(health="unhealthy")
+    await Container(hosts[1], "wiki/new").start(health="starting", failing=("web",))
+    await Container(hosts[1], "wiki/old").start(health="unhealthy", draining=True)
+    web = await Container(hosts[2], "wiki/web").start(failing=("web",))
+    db = UnhealthyShape("wiki-db-1", "host2")
+    assert unhealthy(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3")]
+    await web.stop()
+    assert unhealthy(hosts[0]) == [db]
 
 
 async def test_for_recent_stops_only_hosts_that_lost_an_endpoint_are_asked(hosts):

@@ -13,6 +13,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.features.diagnose.facts import Device, End, Facts, Reply, Seen, Survey
 from meshd.features.diagnose.requests import Ends, TraceRequest
+from meshd.features.diagnose.stopped import LAST_RUNS
 from meshd.features.endpoints.detach import detach_all
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.queries import Unanswered
@@ -76,7 +77,7 @@ async def test_the_hint_says_where_and_when_an_endpoint_was_removed(names):
         ("a", "2001:db8::9", "a has no IPv6 address on network blue"),
     ],
 )
-async def test_what_networks_forbid_is_said_without_asking_any_host(source, target, verdict):
+async def test_what_networks_forbid_is_said_without_examining_a_path(source, target, verdict):
     found = await trace(await cluster(), TraceRequest(source, target))
     assert (found.ok, found.verdict) == (False, verdict)
     assert found.remedy
@@ -178,7 +179,7 @@ async def test_a_host_is_asked_only_where_the_network_lets_packets_pass(site, ne
     site.change(**network)
     site.put("new", 1, site.two, "10.2.0.2", network=b"n" * 16)
     assert (await site.trace(target)).verdict == (barred or f"nothing wrong was found up to {target}")
-    assert site.asked == (
+    assert [each for each in site.asked if each[1] is not LAST_RUNS] == (
         [] if barred else [("host1", BEGIN), ("host1", LOOK), ("host1", END), ("host1", EXAMINE)]
     )
 

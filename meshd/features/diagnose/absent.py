@@ -1,0 +1,135 @@
+"""Recognises that an end of a trace is a stopped container, so that no namesake is traced in its place."""
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from meshd import shell
+from meshd.core.state import compose
+from meshd.errors import Conflict, NotFound
+from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.diagnose.stopped import LastRun, Question, last_runs, names_of
+from meshd.model import EndpointId, NetworkId, text_first
+from meshd.system.agent.cluster import Cluster
+
+NAMED_MAX = 4
+
+
+class _Source(NamedTuple):
+    """A running or stopped container that has the source's name."""
+
+    project: str
+    network: NetworkId
+    is_local: bool
+
+
+async def runs_of(cluster: Cluster, name: str) -> list[LastRun]:
+    """Return the last runs of the containers that had a name or address, those that still exist first."""
+    runs, _ = await last_runs(cluster, Question((name[:255],)))
+    return sorted(runs, key=lambda run: not run.exists)
+
+
+def describe(cluster: Cluster, run: LastRun) -> tuple[str, str]:
+    """Say where and until when a container ran, and what to do."""
+    container = run.container
+    what = f"{container.name} last ran on {container.host}"
+    if container.stopped_at is not None:
+        then, now = time.localtime(container.stopped_at), time.localtime(cluster.clock.wall_ms() / 1000)
+        what += time.strftime(", until %H:%M %Z" if then[:3] == now[:3] else ", until %F %H:%M %Z", then)
+    if container.exit_code is not None:
+        what += f" (exit code {container.exit_code})"
+    if not run.docker_name:
+        return what, f"it was stopped, removed or disconnected; on {container.host}, start or attach it again"
+    logs, start = (shell.command("docker", verb, run.docker_name) for verb in ("logs", "start"))
+    return what, f"on {container.host}, see why it ended with `{logs}`, then run `{start}`"
+
+
+def not_running(cluster: Cluster, name: str, run: LastRun) -> NotFound:
+    """Return the error for a name whose container no longer runs."""
+    what, remedy = describe(cluster, run)
+    return NotFound(f"{_no_endpoint(name, run.container.project)}: {what}", remedy)
+
+
+def _no_endpoint(name: str, project: str) -> str:
+    return f"no endpoint {name[:80]!r}" + (f" in the Compose project {project}" if project else "")
+
+
+def _project(cluster: Cluster, id_: EndpointId) -> str:
+    return compose.origin(cluster.endpoints[id_].labels).project
+
+
+def _is_reserved(context: Context, sources: Sequence[EndpointId], name: str) -> bool:
+    client = context.resolver.directory.client_with(sources, ())
+    return client is not None and compose.is_reserved(name.lower(), client.networks, client.reserved)
+
+
+async def of_one_project(
+    context: Context, request: TraceRequest, sources: Sequence[EndpointId], networks: frozenset[NetworkId]
+) -> list[EndpointId]:
+    """Return the sources of the project that would be meant if all containers ran. Raises NotFound, Conflict.
+
+    ``networks`` has those on which an endpoint or a service is the target.
+    """
+    cluster, on, name = context.cluster, context.cluster.endpoints, request.source
+    live = {
+        id_: _Source(_project(cluster, id_), on[id_].network, on[id_].host == cluster.me) for id_ in sources
+    }
+    if not any(live[id_].project and name in on[id_].aliases for id_ in sources):
+        return [*sources]
+    networks |= {on[id_].network for id_ in sources if _is_reserved(context, [id_], request.target)}
+    runs, _ = await last_runs(cluster, Question((name, request.target[:255])))
+    networks |= {run.network for run in runs if request.target in names_of(run.container)}
+    stopped = {
+        _Source(run.container.project, run.network, run.container.host == cluster.host_name(cluster.me)): run
+        for run in reversed(runs)
+        if run.exists and name in names_of(run.container)
+    }
+    found = [*live.values(), *stopped]
+    found = [each for each in found if each.network in networks] or found
+    found = [each for each in found if each.is_local] or found
+    if len(projects := sorted({each.project for each in found})) > 1:
+        choices = text_first([f"{each}/{name}" if each else "an id" for each in projects], NAMED_MAX, str)
+        raise Conflict(f"{name} means containers of several Compose projects", f"give one of: {choices}")
+    if not (chosen := [id_ for id_ in sources if live[id_].project == projects[0]]):
+        raise not_running(cluster, name, stopped[found[0]])
+    return chosen
+
+
+async def check_target(
+    context: Context,
+    name: str,
+    sources: Sequence[EndpointId],
+    named: Sequence[EndpointId],
+    *,
+    is_service: bool,
+) -> None:
+    """Raise NotFound if the container that the source means by ``name`` does not run.
+
+    ``named`` has the endpoints with that name. With ``is_service``, another project's service has it too.
+    """
+    cluster, on = context.cluster, context.cluster.endpoints
+    project, networks = _project(cluster, sources[0]), {on[id_].network for id_ in sources}
+    is_reachable = is_service or any(on[id_].network in networks for id_ in named)
+    if any(_project(cluster, id_) == project for id_ in named) if project else is_reachable:
+        return
+    is_reserved = _is_reserved(context, sources, name)
+    is_foreign = named and all(_project(cluster, id_) and name in on[id_].aliases for id_ in named)
+    # Another project's alias stands for its container only if DNS would lead the source there too.
+    is_own = is_reserved or (project and is_foreign and not is_reachable)
+    if is_reachable and not (is_own or is_foreign or is_service):
+        return
+    runs = await runs_of(cluster, name)
+    for run in runs:
+        if project and run.container.project == project and (run.exists or is_own or not is_reachable):
+            raise not_running(cluster, name, run)
+    # Outside the project, an alias counts only on the source's networks, and a full name anywhere.
+    for run in () if is_reachable or is_reserved else runs:
+        if run.network in networks or not (named or name in run.container.aliases):
+            raise not_running(cluster, name, run)
+    if is_own:
+        raise NotFound(
+            _no_endpoint(name, project),
+            "start its container, or name another project's as PROJECT/SERVICE. If the project no longer has "
+            "that service, run `docker compose down` on the caller's host and start the project again",
+        )
