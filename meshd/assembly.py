@@ -16,6 +16,7 @@ from meshd.features.diagnose.feature import DiagnoseFeature
 from meshd.features.dns.feature import DnsFeature
 from meshd.features.endpoints.feature import EndpointsFeature
 from meshd.features.feeds.feature import FeedsFeature
+from meshd.features.flows.feature import FlowsFeature
 from meshd.features.hosts.feature import HostsFeature
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.lanaddress.feature import LanAddressFeature
@@ -63,6 +64,7 @@ class Features(NamedTuple):
     lan_address: LanAddressFeature
     feeds: FeedsFeature
     policy: PolicyFeature
+    flows: FlowsFeature
     apply: ApplyFeature
     kubernetes: KubernetesFeature
     diagnose: DiagnoseFeature
@@ -110,6 +112,7 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         services.ctx,
         kubernetes.verdicts,
     )
+    flows = FlowsFeature(policy.policy_ctx, policy.recorder)
     sections = [networks.manifest, services.manifest, policy.manifest, clients.manifest, dns.manifest]
     apply = ApplyFeature(cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
     judges = [policy.judge, kubernetes.verdicts.judge]
@@ -133,5 +136,5 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     acceleration = AccelerationFeature(cluster, monitor.prober)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, relays, bridges, clients, services,
-        lan_address, feeds, policy, apply, kubernetes, diagnose, conflicts, docker, cni, acceleration,
+        lan_address, feeds, policy, flows, apply, kubernetes, diagnose, conflicts, docker, cni, acceleration,
     )  # fmt: skip

@@ -13,7 +13,7 @@ ELLIPSIS = ".."
 SHORTEST = 8  # minimum width of a shortened cell
 RED, YELLOW, PLAIN = "\x1b[31m", "\x1b[33m", "\x1b[0m"
 COLOURS = {
-    **dict.fromkeys(("failed", "fail", "missing"), RED),
+    **dict.fromkeys(("failed", "fail", "missing", "denied", "unanswered"), RED),
     **dict.fromkeys(("suspect", "stale", "unconfirmed", "warn"), YELLOW),
 }
 """Values of the STATE column that are coloured on a terminal."""

@@ -16,12 +16,18 @@ COMMON_OPTIONS = {"--help", "--output", "--json"}
 
 def page() -> str:
     root = click.Context(main.cli, info_name="meshctl", **main.cli.context_settings)
-    index = [(f"[`{name}`](#meshctl-{name})", summary) for name, (_, summary) in main.COMMANDS.items()]
+    index = [
+        table(
+            (heading, "Purpose"),
+            [(f"[`{name}`](#meshctl-{name})", text) for name, (_, text) in section.items()],
+        )
+        for heading, section in main.SECTIONS.items()
+    ]
     return document(
         "Command reference",
         "the help texts in cli/meshctl",
         "`meshctl COMMAND --help` prints the same text as this page.",
-        table(("Command", "Purpose"), index),
+        *index,
         *_sections(root),
     )
 

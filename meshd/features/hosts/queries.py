@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
+import structlog
 import trio
 
 from meshd import messages
@@ -22,6 +23,8 @@ from meshd.system.agent.peers import Peers
 from meshd.system.agent.query import Answer, Query, Request
 from meshd.system.agent.streams import FAILURES
 from meshd.system.process.ondemand import Deferred
+
+log = structlog.get_logger()
 
 K = TypeVar("K")
 
@@ -63,6 +66,9 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
         return [Reply(b"", error.what[:500])]
     except trio.TooSlowError:
         return [Reply(b"", f"the query timed out after {timeout_s:g} s")]
+    except Exception:  # as in the API: one command must not crash the daemons of all hosts
+        log.exception("query failed", query=name)
+        return [Reply(b"", "internal error: see meshd's log there, and report the bug")]
     ends = range(QUERY_MAX_BYTES, len(found) + QUERY_MAX_BYTES, QUERY_MAX_BYTES)
     return [Reply(found[end - QUERY_MAX_BYTES : end], more=end < len(found)) for end in ends]
 

@@ -1,7 +1,7 @@
 """Collects the denied flows from all hosts' histories, each with the rule that would allow it."""
 
 import time
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Literal, cast
 
 import msgspec
@@ -96,21 +96,13 @@ def _rank(flow: DeniedFlow) -> tuple[object, ...]:
 async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | None) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
     tables = ctx.cluster
-    await recorder.read()
-    async with recorder.lock:
-        kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
-    by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
-    for flow, seen in kept:
-        if wanted in (None, flow.network):
-            by_network.setdefault(flow.network, []).append((flow, seen))
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
-    for network, flows in by_network.items():
-        for number, (each, seen) in enumerate(_still_denied(ctx, recorder, network, flows), 1):
-            if each is not None:
-                shown[each] = seen.plus(shown.get(each))
-            if not number % AT_ONCE:
-                await trio.lowlevel.checkpoint()
+
+    def add(_: Flow, each: DeniedFlow, seen: Seen) -> None:
+        shown[each] = seen.plus(shown.get(each))
+
+    gaps = await _describe(ctx, recorder, lambda flow, _: wanted in (None, flow.network), add)
     host = tables.host_name(tables.me)
     warnings = [
         f"{host} had no room for some denied flows of {tables.networks.display_name(id_)}, "
@@ -127,9 +119,45 @@ async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | Non
     return Denials([*counted], warnings)
 
 
+async def recent(ctx: PolicyContext, recorder: Recorder, within_s: float) -> list[tuple[Flow, DeniedFlow]]:
+    """Return the flows that this host has denied lately and would still deny, each with its description."""
+    since, found = ctx.cluster.clock.wall_ms() / 1000 - within_s, []
+
+    def add(flow: Flow, each: DeniedFlow, seen: Seen) -> None:
+        found.append((flow, msgspec.structs.replace(each, packets=seen.packets)))
+
+    if recorder.in_use:
+        await _describe(ctx, recorder, lambda _, seen: seen.last >= since, add)
+    return found
+
+
+async def _describe(
+    ctx: PolicyContext,
+    recorder: Recorder,
+    wanted: Callable[[Flow, Seen], bool],
+    add: Callable[[Flow, DeniedFlow, Seen], None],
+) -> dict[NetworkId, float]:
+    """Call ``add`` for each wanted flow that is still denied. Return the history's gaps."""
+    await recorder.read()
+    async with recorder.lock:
+        kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
+    by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
+    for flow, seen in kept:
+        if wanted(flow, seen):
+            by_network.setdefault(flow.network, []).append((flow, seen))
+    for network, flows in by_network.items():
+        described = zip(flows, _still_denied(ctx, recorder, network, flows), strict=True)
+        for number, ((flow, seen), each) in enumerate(described, 1):
+            if each is not None:
+                add(flow, each, seen)
+            if not number % AT_ONCE:
+                await trio.lowlevel.checkpoint()
+    return gaps
+
+
 def _still_denied(
     ctx: PolicyContext, recorder: Recorder, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
-) -> Iterator[tuple[DeniedFlow | None, Seen]]:
+) -> Iterator[DeniedFlow | None]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
     tables = ctx.cluster
     running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
@@ -146,7 +174,7 @@ def _still_denied(
     shown, host = tables.networks.display_name(network) or "", tables.host_name(tables.me)
     for flow, seen in flows:
         if not ends.is_denied(flow, ctx.cluster.clock.wall_ms() / 1000 - seen.last):
-            yield None, seen
+            yield None
             continue
         source, destination = flow.source, flow.destination
         group = text_ip(flow.group) if flow.group else ""
@@ -162,14 +190,13 @@ def _still_denied(
             for end, selector in zip((source, destination), exact, strict=True)
         )
         ports = [str(Ports(flow.protocol, flow.target, flow.target))]
-        described = DeniedFlow(
+        yield DeniedFlow(
             shown, source.name, group or destination.name, str(Ports(flow.protocol, flow.port, flow.port)), 0,
             "audit" if flow.audit else "dropped", flow.direction, host, wide[0], wide[1],
             requests.allow_command(shown, *exact, ports) if all(exact) else "",
             requests.allow_command(shown, wide[0], wide[1], ports) if all(wide) and wide != exact else "",
             source.labels, () if group else destination.labels, network_policies=flow.network_policies,
         )  # fmt: skip
-        yield described, seen
 
 
 def _called_address(flow: Flow) -> Hashable:

@@ -103,6 +103,10 @@ class ServiceTable(Mapping[ServiceId, Service]):
         """Return the services that have this endpoint as a backend."""
         return self._selected_by.get(endpoint, frozenset())
 
+    def backend_ids(self) -> dict[ServiceId, set[EndpointId]]:
+        """Return a copy of every service's backends."""
+        return {id_: {*self._backends[id_]} for id_ in self._services}
+
     def labelled(self, network: NetworkId, label: str) -> list[Endpoint]:
         """Return the endpoints that have a label ("key=value"), on a network that has services."""
         return [self._endpoints[id_] for id_ in sorted(self._endpoints_by_term[network].get(label, ()))]

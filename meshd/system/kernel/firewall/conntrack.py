@@ -11,6 +11,7 @@ Layouts: linux/netfilter/nfnetlink_conntrack.h.
 
 import errno
 import functools
+import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from socket import AF_INET, AF_INET6, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP
 from typing import NamedTuple
@@ -40,7 +41,7 @@ IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_ST
 CTA_STATS_GLOBAL_ENTRIES = 1
 CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_ID, CTA_ZONE, CTA_FILTER = 1, 2, 12, 18, 25
 CTA_STATUS, CTA_TIMEOUT = 3, 7
-IPS_SEEN_REPLY, IPS_ASSURED = 1 << 1, 1 << 2
+IPS_SEEN_REPLY, IPS_ASSURED, IPS_DST_NAT = 1 << 1, 1 << 2, 1 << 5
 CTA_TUPLE_IP, CTA_TUPLE_PROTO = 1, 2
 CTA_IP_SRC, CTA_IP_DST = {4: 1, 16: 3}, {4: 2, 16: 4}
 CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
@@ -64,6 +65,8 @@ SCTP_ESTABLISHED = 4
 ACTIVE_S = 10
 REREAD_AT_ONCE = 16  # few, so that a connection attempt has little time to succeed before it is deleted
 
+# An entry begins with its original source and destination. Picking them out is much cheaper than parsing it.
+_ADDRESSES = {AF_INET: struct.Struct("16x4s4x4s"), AF_INET6: struct.Struct("16x16s4x16s")}
 _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 _Requests = list[tuple[bytes, Collection[bytes]]]
 
@@ -192,6 +195,20 @@ class Conntrack:
             for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(sources))
         )
         return {(src, dst) for src, dst in pairs if src in sources}
+
+    def redirected_between(self, pairs: Set[tuple[bytes, bytes]]) -> Iterator[tuple[ConntrackEntry, int]]:
+        """Yield the entries with DNAT and one of these sources and destinations, each with the client's port.
+
+        Raises KernelError.
+        """
+        for family in {frames.family(source) for source, _ in pairs}:
+            dump = request(IPCTNL_MSG_CT_GET, family, attribute(CTA_STATUS, IPS_DST_NAT.to_bytes(4)))
+            chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
+            for body in frames.messages(chunks, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW):
+                if _ADDRESSES[family].unpack_from(body) in pairs:
+                    entry = _entry(family, attributes(body, NFGENMSG.size))
+                    if entry and entry.tracked.is_redirected:  # Linux before 5.15 does not filter by status
+                        yield entry.tracked, entry.sport
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:

@@ -118,6 +118,13 @@ def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, Expiring]
         yield element, Expiring(_value(fields.get(NFTA_SET_ELEM_DATA, b"")), _left_s(fields))
 
 
+def parse_lifetimes(chunk: bytes) -> Iterator[tuple[bytes, float]]:
+    """Yield each key in one buffer of a set's dump, with its remaining lifetime. Made for large sets."""
+    for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
+        for fields in map(frames.attributes, frames.array(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
+            yield fields[NFTA_SET_ELEM_KEY][frames.ATTRIBUTE.size :], _left_s(fields)
+
+
 def _left_s(fields: Mapping[int, bytes]) -> float:
     return int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
 

@@ -171,7 +171,8 @@ def test_what_a_command_does_fits_on_one_line_of_80_columns(meshctl, monkeypatch
         ["netavark"],
         ["lab"],
     ):
-        listed = meshctl(*group, "--help").stdout.partition("Commands:\n")[2]
+        listed = meshctl(*group, "--help").stdout.lower().partition("commands:\n")[2]
+        listed = re.sub(r"\n\n.*:", "", listed)  # the other sections' headings
         assert listed
         assert "..." not in listed
         assert all(re.match(r"  [a-z]", line) for line in listed.splitlines()), "no line goes on in the next"
@@ -223,9 +224,12 @@ def test_every_option_says_what_it_is_for():
     assert mute == []
 
 
-def test_the_help_of_the_root_names_every_command(meshctl):
-    listed = meshctl("--help").stdout.partition("Commands:\n")[2]
-    assert [line.split()[0] for line in listed.splitlines()] == list(COMMANDS)
+def test_the_help_of_the_root_names_every_command_once_in_short_sections(meshctl):
+    listed = meshctl("--help").stdout.partition("Everyday commands")[2]
+    sections = [[line.split()[0] for line in each.splitlines()[1:]] for each in listed.split("\n\n")]
+    assert [name for each in sections for name in each] == list(COMMANDS)
+    assert sections[0][0] == "status"
+    assert max(map(len, sections)) < 10
 
 
 def test_there_are_no_flags_without_code_behind_them(meshctl):

@@ -1,0 +1,112 @@
+"""``meshctl flows``: who talks to whom in the cluster."""
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+import click
+
+from meshctl import terminal
+from meshctl.client import Client
+from meshctl.commands.events import RESTART_S
+from meshctl.commands.watch import CLEAR
+from meshctl.errors import NotFound, NotReady, Unreachable
+from meshctl.listing import Column, Listing, ListOptions, Record
+from meshctl.output import Invocation, write
+from meshctl.params import ENDPOINT, NETWORK
+from meshctl.report import note, warn
+from meshctl.table import moment
+
+ANSWER_S = 60.0  # the daemon may wait for a silent host twice
+FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
+
+
+def _name(party: Record) -> str:
+    if party["stopped"]:
+        return f"{party['name']} (stopped)"
+    if party["kind"] in ("service", "client") or (party["kind"] == "host" and party["hosts"]):
+        return f"{party['name']} ({party['kind']})"
+    return str(party["name"])
+
+
+FLOWS = Listing(
+    Column("NETWORK", "network", cut=True),
+    Column("FROM", lambda flow: _name(flow["from"]), cut=True),
+    Column("TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else ""), cut=True),
+    Column("PORT", "port"),
+    Column("OPEN", "open"),
+    Column("CLOSED", "closed"),
+    Column("FAILED", "unanswered"),
+    Column("STATE", "state"),
+    Column("FROM_HOSTS", lambda flow: flow["from"]["hosts"], wide=True),
+    Column("TO_HOSTS", lambda flow: flow["to"]["hosts"], wide=True),
+    Column("DENIED_PACKETS", "denied_packets", wide=True),
+    Column("TRACE", "trace", wide=True),
+    quiet="FROM",
+)
+
+
+@click.command()
+@click.option("--network", type=NETWORK, metavar="NETWORK", help="Show only the flows of this network.")
+@click.option(
+    "--project", metavar="NAME", help="Show only those of a Compose project or Kubernetes namespace."
+)
+@click.option(
+    "--endpoint",
+    type=ENDPOINT,
+    metavar="NAME",
+    help="Show only those from or to a container, PROJECT/SERVICE, service, host or address.",
+)
+@click.option("--expand", is_flag=True, help="List each replica and each outside address separately.")
+@click.option("--follow", "-f", is_flag=True, help="Update the list every few seconds, until Ctrl-C.")
+@FLOWS.options
+def flows(
+    invocation: Invocation, choice: ListOptions, expand: bool, follow: bool, **filters: str | None
+) -> None:
+    """List the connections of the whole cluster by caller, callee and port.
+
+    Failing flows come first. FAILED counts the TCP connection attempts that were refused or got no reply,
+    and STATE is then "unanswered". It is "denied" if a policy drops the flow, and "audit" if a policy in
+    audit mode would. Warnings name the hosts and networks whose connections are missing.
+
+    With --follow and -o json, each update is one line.
+    """
+    fetch = partial(Client(invocation.socket, ANSWER_S).get, "flows", expand=int(expand), **filters)
+    found = fetch()
+    while follow:
+        if invocation.output != "json" and choice.write is None:
+            on_terminal = terminal.width() > 0
+            write(f"{CLEAR if on_terminal else ''}{moment(found['time'], local=on_terminal)}\n")
+        _show(invocation, choice, found)
+        found = _next_update(fetch)
+    _show(invocation, choice, found)
+
+
+def _show(invocation: Invocation, choice: ListOptions, found: Record) -> None:
+    shown = choice.select(found["flows"])
+    invocation.emit(
+        found | {"flows": shown}, partial(choice.write or partial(FLOWS.lines, invocation), shown)
+    )
+    if invocation.output == "json":
+        return
+    warn(*found["warnings"])
+    if choice.write is None:
+        note(
+            "this covers open connections and the last {tcp} s (UDP and ping: {datagrams} s, "
+            "denied: {denied} s)".format_map(found["look_back_s"])
+        )
+        if failing := next((each for each in shown if each["state"] != "ok" and each["trace"]), None):
+            note(f"to find the cause, run on {' or '.join(failing['from']['hosts'])}: {failing['trace']}")
+
+
+def _next_update(fetch: Callable[[], Record]) -> Record:
+    """Wait for the next list, also while the daemon restarts or the followed container is recreated."""
+    deadline = time.monotonic() + RESTART_S
+    while True:
+        time.sleep(FOLLOW_S)
+        try:
+            return fetch()
+        except (Unreachable, NotReady, NotFound) as error:
+            if time.monotonic() > deadline:
+                raise
+            note(f"{error.what}; trying again")

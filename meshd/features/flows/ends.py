@@ -1,0 +1,202 @@
+"""Finds out who has an address, and where a published port leads. No I/O."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from meshd.core.plan import names, portranges, publish
+from meshd.core.plan.desired import BRIDGED_DRIVERS
+from meshd.core.plan.elements import PROTOCOL_NAMES
+from meshd.core.state import compose, pods
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.names import names_of
+from meshd.features.diagnose.stopped import StoppedContainer
+from meshd.features.flows.shapes import Called, Party, PartyKind
+from meshd.features.services.model import lanspec
+from meshd.features.services.model.table import ServiceId, ServiceTable
+from meshd.model import EndpointId, HostId, NetworkId, text_id, text_ip
+from meshd.system.agent.tables import Tables
+
+
+class End(NamedTuple):
+    """One end of a connection."""
+
+    party: Party
+    names: frozenset[str]  # the values of the filter ``endpoint`` that select it, in lower case
+    argument: str = ""  # how to give it to `meshctl trace`
+    id: bytes = b""  # of the endpoint or the host
+    tracked: bool = False  # its own host counts the connections that it opens
+
+
+_SOME_HOST = End(Party("host", "any host"), frozenset())
+
+
+def container_end(party: Party, origin: compose.Origin, known_as: Iterable[str], *, expand: bool) -> End:
+    """Describe a container. Unless ``expand`` is set, it takes the name of its Compose service."""
+    found, argument = [party.name, *known_as], party.name
+    if namespace := pods.namespace_of(party.name):
+        found.append(party.name.removesuffix(f".{namespace}{pods.SUFFIX}"))
+        party = replace(party, kind="pod", project=namespace)
+    elif origin.project and origin.service:
+        found += [origin.service, f"{origin.project}/{origin.service}"]
+        party = replace(party, project=origin.project)
+        if not (expand or origin.one_off):
+            party = replace(party, kind="compose", name=found[-1])
+    return End(party, frozenset(map(str.lower, found)), argument)
+
+
+def stopped_end(container: StoppedContainer, *, expand: bool) -> End:
+    """Describe a stopped container."""
+    party = Party("endpoint", container.name, container.network, hosts=(container.host,), stopped=True)
+    origin = compose.Origin(container.project, container.service, one_off=False)
+    return container_end(party, origin, [*container.aliases, *container.ips], expand=expand)
+
+
+class Ends:
+    """A copy of this host's records. Create it in the event loop, and then call ``index`` in a thread."""
+
+    def __init__(self, tables: Tables, services: ServiceTable, *, expand: bool) -> None:
+        self.me, self.expand = tables.me, expand
+        self.endpoints = dict(tables.endpoints)
+        self.networks = dict(tables.networks)
+        self.network_names = {id_: tables.networks.display_name(id_) or "" for id_ in self.networks}
+        self.hosts = dict(tables.hosts)
+        self._host_names = {id_: tables.host_name(id_) for id_ in (self.me, *self.hosts)}
+        self._services, self._backends = dict(services), services.backend_ids()
+        self._holders: dict[tuple[NetworkId | None, bytes], bytes] = {}  # the id of an endpoint or a service
+        self._host_at: dict[bytes, HostId] = {}
+        self._subnets: dict[NetworkId, list[tuple[bytes, bytes]]] = defaultdict(list)
+        self._publishers: dict[HostId, list[EndpointId]] = defaultdict(list)
+        self._lan_addresses: set[bytes] = set()
+        self._published_backends: set[EndpointId] = set()
+        self._stopped: dict[tuple[str, str], End] = {}
+        self._namesakes: Counter[str] = Counter()
+        self._described: dict[bytes, End] = {}
+
+    def index(self, stopped: Iterable[StoppedContainer]) -> None:
+        """Build the lookup tables."""
+        for id_, endpoint in self.endpoints.items():
+            self._namesakes.update(iter(names_of(endpoint)))
+            for ip in endpoint.ips:
+                self._holders[endpoint.network, ip] = self._holders[None, ip] = id_
+            if endpoint.published:
+                self._publishers[endpoint.host].append(id_)
+        for id_, service in self._services.items():
+            self._holders |= {(service.network, ip): id_ for ip in service.ips}
+            self._lan_addresses.update(lanspec.packed(service.lan_addresses))
+            if service.published:
+                self._published_backends |= self._backends[id_]
+        # Hosts at different sites may have the same address, and then it means this host.
+        for id_, host in sorted(self.hosts.items(), key=lambda each: each[0] == self.me):
+            self._host_at |= dict.fromkeys((host.vtep, *host.addresses, *host.nic_addresses), id_)
+        for id_, network in self.networks.items():
+            for subnet in network.subnets if network.driver in BRIDGED_DRIVERS else ():
+                prefix = ip_network(subnet.cidr)
+                self._subnets[id_].append((prefix[0].packed, prefix[-1].packed))
+                if subnet.gateway:
+                    self._host_at[ip_address(subnet.gateway).packed] = self.me
+        for each in stopped:
+            self._stopped |= {(each.network, ip): stopped_end(each, expand=self.expand) for ip in each.ips}
+
+    def everyone(self) -> Iterator[End]:
+        """Yield all hosts, services, endpoints and stopped containers."""
+        yield from self._stopped.values()
+        yield from map(self._describe, (*self._host_names, *self._services, *self.endpoints))
+
+    def is_on(self, network: NetworkId, ip: bytes) -> bool:
+        """Return whether an endpoint or a service of a network has the address."""
+        return (network, ip) in self._holders
+
+    def at(self, network: NetworkId, ip: bytes) -> End:
+        """Describe an address, as seen from a network."""
+        if id_ := self._holders.get((network, ip)) or self._host_at.get(ip):
+            return self.of(id_)
+        text, shown = text_ip(ip), self.network_names[network]
+        if any(len(ip) == len(first) and first <= ip <= last for first, last in self._subnets[network]):
+            return self._stopped.get((shown, text)) or End(
+                Party("unknown", text, shown), frozenset([text]), text
+            )
+        if id_ := self._holders.get((None, ip)):
+            return self.of(id_)
+        return End(Party("outside", text), frozenset([text]), text)
+
+    def caller_at(self, callee: EndpointId, ip: bytes) -> End:
+        """Describe the source of a connection to a local endpoint."""
+        network = self.networks[id_ := self.endpoints[callee].network]
+        # All hosts have an overlay's gateway address, and may call a published service's backends from it.
+        is_shared = callee in self._published_backends and network.driver == "overlay"
+        if is_shared and text_ip(ip) in (each.gateway for each in network.subnets):
+            return _SOME_HOST
+        return self.at(id_, ip)
+
+    def published_at(self, ip: bytes, protocol: str, port: int) -> tuple[End, int] | None:
+        """Return the endpoint or service behind a port of a host's address or a LAN address, and its port."""
+        host = self._host_at.get(ip, b"")
+        for id_ in self._publishers.get(host, ()):
+            for each in publish.parse_known(self.endpoints[id_].published):
+                matches = PROTOCOL_NAMES[each.protocol] == protocol and each.address in (None, ip)
+                if matches and 0 <= port - each.first < each.count:
+                    return self.of(id_), each.inner + port - each.first
+        for id_, service in self._services.items() if host or ip in self._lan_addresses else ():
+            for ports in portranges.parse_known(service.published):
+                if ports.protocol == protocol and port in ports.ports and ports.has_address(ip):
+                    return self.of(id_), ports.target_of(port)
+        return None
+
+    def reached_as(self, id_: EndpointId, protocol: str, port: int) -> Iterator[Called]:
+        """Yield an endpoint's port, and the ports of its host and of services that lead there."""
+        endpoint = self.endpoints[id_]
+        yield self.of(id_).party.called(f"{port}/{protocol}")
+        for each in publish.parse_known(endpoint.published):
+            if PROTOCOL_NAMES[each.protocol] == protocol and 0 <= port - each.inner < each.count:
+                yield self.of(endpoint.host).party.called(f"{each.first + port - each.inner}/{protocol}")
+        for service in (service for service, backends in self._backends.items() if id_ in backends):
+            for ports in portranges.parse_known(self._services[service].ports):
+                if ports.protocol == protocol and 0 <= port - ports.target < ports.size:
+                    yield self.of(service).party.called(f"{ports.port + port - ports.target}/{protocol}")
+
+    def of(self, id_: bytes) -> End:
+        """Describe a service, an endpoint or a host."""
+        if id_ not in self._described:
+            self._described[id_] = self._describe(id_)
+        return self._described[id_]
+
+    def _describe(self, id_: bytes) -> End:
+        if id_ in self._services:
+            return self._service(id_)
+        if id_ in self.endpoints:
+            return self._endpoint(id_)
+        name = self._host_names.get(id_, text_id(id_)[:8])
+        addresses = [text_ip(ip) for ip, host in self._host_at.items() if host == id_]
+        return End(Party("host", name, hosts=(name,)), frozenset([name.lower(), *addresses]), id=id_)
+
+    def _endpoint(self, id_: EndpointId) -> End:
+        endpoint = self.endpoints[id_]
+        host = self.of(endpoint.host)
+        if endpoint.ifname == names.host(endpoint.network):
+            return host
+        kind: PartyKind = "client" if endpoint.ifname == CLIENT_IFNAME else "endpoint"
+        ids = [text_id(id_)[:length] for length in (8, 12, None)]
+        network = self.network_names.get(endpoint.network, "")
+        end = container_end(
+            Party(kind, endpoint.name or ids[0], network, hosts=host.party.hosts),
+            compose.origin(endpoint.labels),
+            [*endpoint.aliases, *map(text_ip, endpoint.ips), *ids],
+            expand=self.expand,
+        )
+        argument = end.argument if self._namesakes[end.argument.lower()] == 1 else ids[1]
+        return end._replace(argument=argument, id=id_, tracked=endpoint.network in self._subnets)
+
+    def _service(self, id_: ServiceId) -> End:
+        """Describe a service. A filter for one of its backends selects it too."""
+        service, backends = self._services[id_], [*map(self.of, self._backends[id_])]
+        projects = {each.party.project for each in backends}
+        project = projects.pop() if len(projects) == 1 else service.owner.partition("/")[0]
+        hosts = tuple(sorted({host for each in backends for host in each.party.hosts}))
+        party = Party("service", service.name, self.network_names[service.network], project, hosts)
+        own = frozenset([service.name, service.owner.lower(), *map(text_ip, service.ips)])
+        # A service's address is the source of a connection only if a backend has called itself.
+        return End(party, own.union(*(each.names for each in backends)), service.name, tracked=True)

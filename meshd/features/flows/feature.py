@@ -1,0 +1,42 @@
+"""Connects the list of flows to the daemon."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+import trio
+
+from meshd.features.base import Feature
+from meshd.features.policy.audit.recorder import Recorder
+from meshd.features.policy.context import PolicyContext
+from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.query import Handler
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import Deferred, on_demand
+
+
+@on_demand
+async def _routes() -> Sequence[Route]:
+    from meshd.features.flows.routes import ROUTES
+
+    return ROUTES
+
+
+class FlowsFeature(Feature):
+    """Reports the connections that the policy's nftables table tracks."""
+
+    routes = (Deferred(("/v1/flows",), _routes),)
+
+    def __init__(self, policy_ctx: PolicyContext, recorder: Recorder) -> None:
+        self.cluster = policy_ctx.cluster
+        self._policy_ctx, self._recorder = policy_ctx, recorder
+        self._one_reader = trio.CapacityLimiter(1)
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Answer other hosts' queries."""
+        yield Hooks(queries=[Deferred(("flows",), self._handlers)])
+
+    @on_demand
+    async def _handlers(self) -> list[Handler]:
+        from meshd.features.flows.report import QUERY, answer
+
+        return [QUERY.answered_by(partial(answer, self._policy_ctx, self._recorder, self._one_reader))]

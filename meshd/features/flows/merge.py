@@ -1,0 +1,138 @@
+"""Adds up flows, and joins the rows that describe the same connections from their two ends. No I/O."""
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from meshd.features.flows.shapes import STATES, Called, FlowTotal, Party, Row
+
+FLOWS_MAX = 5000  # in one host's report, and in the whole list
+CUT = f"the list is cut at {FLOWS_MAX:,} flows: choose a network, project or endpoint to see the others"
+
+
+def added(rows: Iterable[Row], *, expand: bool) -> list[Row]:
+    """Add up the rows with the same caller, callee and port. ``expand`` keeps namesakes' hosts apart."""
+    found: dict[Hashable, Row] = {}
+    for row in rows:
+        flow = row.flow
+        ends = _identity(flow.source, expand), _identity(flow.destination, expand)
+        key = flow.network, ends, flow.port, flow.via, row.masqueraded, bool(row.reached_as)
+        if before := found.get(key):
+            found[key] = Row(_sum(before.flow, flow), row.masqueraded, before.reached_as | row.reached_as)
+        else:
+            found[key] = row
+    return [*found.values()]
+
+
+def _identity(party: Party, expand: bool) -> Party:
+    return party if expand and party.kind != "service" else replace(party, hosts=())
+
+
+def _sum(one: FlowTotal, other: FlowTotal) -> FlowTotal:
+    """Add ``other`` to a flow. The state and the commands are those of the worse one."""
+    worse = min(one, other, key=lambda each: STATES.index(each.state))
+    return replace(
+        one,
+        source=_on_both(one.source, other.source),
+        destination=_on_both(one.destination, other.destination),
+        state=worse.state,
+        open=one.open + other.open,
+        closed=one.closed + other.closed,
+        unanswered=one.unanswered + other.unanswered,
+        denied_packets=one.denied_packets + other.denied_packets,
+        trace=worse.trace or one.trace,
+        remedy=worse.remedy or one.remedy or other.remedy,
+    )
+
+
+def _on_both(one: Party, other: Party) -> Party:
+    return replace(one, hosts=tuple(sorted({*one.hosts, *other.hosts})))
+
+
+def cut(rows: list[Row]) -> list[str]:
+    """Shorten ``rows`` to FLOWS_MAX, and return a warning if any were dropped.
+
+    Flows within the cluster are kept first, so that a port scan or a crawler cannot displace them.
+    """
+    if len(rows) <= FLOWS_MAX:
+        return []
+    ranks: dict[tuple[bool, int], list[Row]] = defaultdict(list)  # sorting them all would stall the gossip
+    for row in rows:
+        outside = "outside" in (row.flow.source.kind, row.flow.destination.kind)
+        ranks[outside, STATES.index(row.flow.state)].append(row)
+    rows[:] = [row for rank in sorted(ranks) for row in ranks[rank]][:FLOWS_MAX]
+    return [CUT]
+
+
+def merged(
+    rows: Iterable[Row], stopped: Mapping[tuple[str, str], Party], *, expand: bool
+) -> tuple[list[FlowTotal], list[str]]:
+    """Join all hosts' rows, and return the flows and warnings.
+
+    ``stopped`` has the stopped containers by network and address.
+    """
+
+    def named(party: Party) -> Party:
+        return stopped.get((party.network, party.name), party) if party.kind == "unknown" else party
+
+    flows = _with_denials_at_callers([*_without_masqueraded([*rows])], expand)
+    flows = (replace(each, source=named(each.source), destination=named(each.destination)) for each in flows)
+    found = added(map(Row, flows), expand=expand)
+    warnings = cut(found)
+    return sorted((row.flow for row in found), key=_order), warnings
+
+
+def _order(flow: FlowTotal) -> tuple[object, ...]:
+    ends = flow.source.name, flow.destination.name
+    return (
+        STATES.index(flow.state),
+        flow.network,
+        ends,
+        len(flow.port),
+        flow.port,
+        flow.via,
+        flow.source.hosts,
+    )
+
+
+def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
+    """Take containers' calls to published ports out of the rows that attribute them to their host."""
+    calls: dict[tuple[str, Called], FlowTotal] = {}
+    for flow in (row.flow for row in rows if row.masqueraded):
+        key = flow.source.hosts[0], flow.destination.called(flow.port)
+        calls[key] = _sum(calls[key], flow) if key in calls else flow
+    for row in rows:
+        flow = row.flow
+        for called in row.reached_as if flow.source.kind == "host" else ():
+            key = (flow.source.hosts or flow.destination.hosts)[0], called
+            if theirs := calls.get(key):
+                shared = min(flow.open, theirs.open)
+                calls[key] = replace(theirs, open=theirs.open - shared)
+                flow = replace(flow, open=flow.open - shared)
+                if theirs.closed or theirs.unanswered:
+                    # These come and go between the two hosts' readings, so a difference would mean nothing.
+                    state = "ok" if flow.state == "unanswered" else flow.state
+                    flow = replace(flow, closed=0, unanswered=0, state=state)
+        if flow.connections or flow.denied_packets:
+            yield replace(row, flow=flow)
+
+
+def _with_denials_at_callers(rows: list[Row], expand: bool) -> Iterator[FlowTotal]:
+    """Move a backend's denials to the service or published port that the caller has called."""
+    calls = {
+        (_identity(flow.source, expand), flow.destination.called(flow.port)): flow
+        for flow in (row.flow for row in rows)
+        if flow.connections
+    }
+    for row in rows:
+        flow = row.flow
+        if not flow.connections:
+            direct, caller = flow.destination.called(flow.port), _identity(flow.source, expand)
+            keys = ((caller, called) for called in (direct, *sorted(row.reached_as)))
+            call = next((calls[key] for key in keys if key in calls), flow)
+            if call.via or call.destination.kind != flow.destination.kind:
+                flow = replace(
+                    flow, network=call.network, destination=call.destination, port=call.port, via=call.via
+                )
+        yield flow

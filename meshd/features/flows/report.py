@@ -1,0 +1,215 @@
+"""One host's flows, named and added up.
+
+Both ends' hosts track a connection. It is counted at the caller, unless the caller is no tracked endpoint.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_address
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from meshd import shell
+from meshd.core.plan import names
+from meshd.core.state import compose
+from meshd.features.diagnose.stopped import StoppedContainer
+from meshd.features.flows import merge, tracked
+from meshd.features.flows.ends import End, Ends, container_end
+from meshd.features.flows.shapes import FlowTotal, Party, Row
+from meshd.features.flows.tracked import LOOK_BACK, Calls, Outcome
+from meshd.features.policy.audit import denied, history
+from meshd.features.policy.audit.denied import DeniedFlow
+from meshd.features.policy.audit.recorder import Recorder
+from meshd.features.policy.context import PolicyContext
+from meshd.features.policy.model.peers import Role
+from meshd.features.policy.model.selectors import Ports, protocol_name
+from meshd.features.policy.nftables.tracking import OPEN_RATE
+from meshd.model import HOST_NETNS, Address, EndpointId, NetworkId, text_ip
+from meshd.system.agent.query import Query
+
+OUTSIDERS_MAX = 10  # the outside addresses that are named, for each endpoint, direction and port
+_OTHERS = End(Party("outside", "other addresses"), frozenset())
+_NAME_SERVERS = {ip_address(each).packed for each in names.NAME_SERVERS}
+
+
+class Question(msgspec.Struct, frozen=True):
+    """The flows to report. Either end of a flow may match each filter."""
+
+    filters: dict[str, str] = {}  # the keys are "network", "project" and "endpoint"
+    expand: bool = False
+    stopped: list[StoppedContainer] = []  # the stopped containers that a filter selects
+
+    def matched_by(self, end: End) -> set[str]:
+        """Return the filters that select an end."""
+        has = {"network": [end.party.network], "project": [end.party.project], "endpoint": end.names}
+        return {name for name, value in self.filters.items() if value in has.get(name, ())}
+
+    def wants(self, one: End, other: End) -> bool:
+        """Return whether to report the flows between two ends."""
+        return not self.filters or self.matched_by(one) | self.matched_by(other) == self.filters.keys()
+
+
+class Report(msgspec.Struct, frozen=True):
+    """One host's answer."""
+
+    rows: list[Row]
+    cut: bool
+    warnings: list[str]
+    matched: set[str]  # the filters that select anything that this host knows, with or without flows
+
+
+QUERY = Query("flows", Question, Report)
+
+
+async def answer(
+    ctx: PolicyContext, recorder: Recorder, limiter: trio.CapacityLimiter, question: Question
+) -> Report:
+    """Report this host's flows. Raises KernelError."""
+    cluster = ctx.cluster
+    denials = await denied.recent(ctx, recorder, LOOK_BACK.denied)
+    devices = {
+        tracked.device_key(each.host_if): id_
+        for id_, each in cluster.attachments.items()
+        if each.host_if.startswith(names.VETH)
+        and each.netns_cookie != HOST_NETNS
+        and id_ in cluster.endpoints
+        and cluster.endpoints[id_].network in cluster.networks
+    }
+    reporter = _Reporter(Ends(cluster, ctx.service_table, expand=question.expand), devices, question)
+    reading = tracked.Reading(f"{names.table(cluster.settings.vxlan.port)}_policy")
+    return await trio.to_thread.run_sync(
+        reporter.report, reading, denials, limiter=limiter, abandon_on_cancel=True
+    )
+
+
+class _Reporter:
+    """Builds one report, in a thread."""
+
+    def __init__(self, ends: Ends, devices: Mapping[bytes, EndpointId], question: Question) -> None:
+        self._ends, self._devices, self._question = ends, devices, question
+
+    def report(self, reading: tracked.Reading, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Report:
+        ends, question = self._ends, self._question
+        ends.index(question.stopped)
+        counted = reading.count(self._routed_from) if self._devices else {}
+        totals = {calls: counts for calls, counts in counted.items() if calls.device in self._devices}
+        rows = merge.added([*self._connections(totals), *self._denied(denials)], expand=question.expand)
+        matched: set[str] = set()
+        for end in ends.everyone():
+            matched |= question.matched_by(end)
+            if matched == question.filters.keys():
+                break
+        warnings = [*self._warnings(reading, totals), *merge.cut(rows)]
+        return Report(rows, reading.cut or merge.CUT in warnings, warnings, matched)
+
+    def _warnings(self, reading: tracked.Reading, totals: Mapping[Calls, Counter[Outcome]]) -> Iterator[str]:
+        ends, question = self._ends, self._question
+        host = ends.of(ends.me).party.name
+        if self._devices and not reading.found:
+            yield f"{host} lacks the nftables table that tracks connections: run meshctl status there"
+        if reading.cut:
+            yield f"the counts are cut: {host} has more than {tracked.ENTRIES_MAX:,} connections of one kind"
+        for calls, counts in totals.items():
+            if counts["unanswered"] and counts["open"] + counts["closed"] >= OPEN_RATE[1]:
+                yield (
+                    f"{ends.of(self._devices[calls.device]).party.name} may have more than {OPEN_RATE[0]:,} "
+                    "new connections per second, and then some working ones count as unanswered"
+                )
+        for id_, endpoint in ends.endpoints.items():
+            if endpoint.host == ends.me and endpoint.network in ends.networks:
+                end, driver = ends.of(id_), ends.networks[endpoint.network].driver
+                if end.party.network and not end.tracked and question.wants(end, end):
+                    yield f"connections on the {driver} network {end.party.network} are not visible to meshd"
+
+    def _routed_from(self, device: bytes, peer: bytes) -> bytes:
+        endpoint = self._ends.endpoints.get(self._devices.get(device, b""))
+        if endpoint is None or peer in _NAME_SERVERS or self._ends.is_on(endpoint.network, peer):
+            return b""
+        return next((ip for ip in endpoint.ips if len(ip) == len(peer)), b"")
+
+    def _connections(self, totals: Mapping[Calls, Counter[Outcome]]) -> Iterator[Row]:
+        """Describe the connections that this host is to count."""
+        named: Counter[Calls] = Counter()
+        others: dict[Calls, Counter[Outcome]] = {}
+        for calls, counts in sorted(totals.items(), key=lambda each: -each[1].total()):
+            if (calls.backend[0] if calls.backend else calls.peer) in _NAME_SERVERS:
+                continue
+            own = self._ends.of(self._devices[calls.device])
+            peer, port, via = self._peer(own.id, calls)
+            if (peer.tracked and not calls.outgoing) or not self._question.wants(own, peer):
+                continue
+            if not calls.outgoing and (peer.party.kind == "unknown" or peer.party.stopped):
+                del counts["open"]  # the caller has ended without closing them
+            if peer.party.kind == "outside" and not via and not self._question.expand:
+                named[group := calls._replace(peer=b"")] += 1
+                if named[group] > OUTSIDERS_MAX:
+                    others.setdefault(group, Counter()).update(counts)
+                    continue
+            if counts:
+                yield self._row(calls, counts, peer, port, via)
+        for group, counts in others.items():
+            yield self._row(group, counts, _OTHERS, group.port, "")
+
+    def _peer(self, own: EndpointId, calls: Calls) -> tuple[End, int, str]:
+        """Return the other end, the server's port, and what was called if it only leads there."""
+        ends, network = self._ends, self._ends.endpoints[own].network
+        if not calls.outgoing:
+            return ends.caller_at(own, calls.peer), calls.port, ""
+        peer = ends.at(network, calls.peer)
+        behind = ends.published_at(calls.peer, protocol_name(calls.protocol), calls.port)
+        if not behind and calls.backend:
+            behind = ends.at(network, calls.backend[0]), calls.backend[1]
+        return (*behind, str(Address(peer.party.name, calls.port))) if behind else (peer, calls.port, "")
+
+    def _row(self, calls: Calls, counts: Counter[Outcome], peer: End, port: int, via: str) -> Row:
+        own, protocol = self._ends.of(self._devices[calls.device]), protocol_name(calls.protocol)
+        caller, callee = (own, peer) if calls.outgoing else (peer, own)
+        flow = FlowTotal(
+            own.party.network, caller.party, callee.party, str(Ports(protocol, port, port)), via,
+            "unanswered" if counts["unanswered"] else "ok",
+            counts["open"], counts["closed"], counts["unanswered"],
+        )  # fmt: skip
+        indirect = bool(via) or peer.party.kind == "host"
+        if calls.outgoing:
+            target = text_ip(calls.peer) if indirect else peer.argument
+            flow = replace(flow, trace=_trace(own, target, protocol, calls.port))
+            return Row(flow, masqueraded=indirect and not calls.keeps_source)
+        return Row(
+            flow, reached_as=frozenset(self._ends.reached_as(own.id, protocol, port) if indirect else ())
+        )
+
+    def _denied(self, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Iterator[Row]:
+        ends = self._ends
+        for flow, shown in denials:
+            if flow.network not in ends.networks:
+                continue
+            caller, callee = (self._recorded(flow.network, each) for each in (flow.source, flow.destination))
+            callee = ends.at(flow.network, flow.group) if flow.group else callee
+            if not self._question.wants(caller, callee):
+                continue
+            total = FlowTotal(
+                shown.network, caller.party, callee.party, shown.port,
+                state="audit" if flow.audit else "denied", denied_packets=shown.packets, remedy=shown.remedy,
+                trace=_trace(caller, callee.argument, flow.protocol, flow.port),
+            )  # fmt: skip
+            if callee.id in ends.endpoints:
+                yield Row(total, reached_as=frozenset(ends.reached_as(callee.id, flow.protocol, flow.port)))
+            else:
+                yield Row(total)
+
+    def _recorded(self, network: NetworkId, end: history.End) -> End:
+        """Describe an end of a denied flow. Its address may have passed to another endpoint since."""
+        now = self._ends.at(network, end.ip) if end.ip and any(end.ip) else None
+        if now and (end.role is not Role.ENDPOINT or end.name.lower() in now.names):
+            return now
+        if end.role is not Role.ENDPOINT:
+            return self._ends.of(self._ends.me) if end.role is Role.HOST else _OTHERS
+        party = Party("endpoint", end.name, self._ends.network_names[network])
+        return container_end(party, compose.origin(end.labels), (), expand=self._question.expand)
+
+
+def _trace(caller: End, target: str, protocol: str, port: int) -> str:
+    options = {"tcp": ["--port", port], "udp": ["--port", port, "--udp"]}.get(protocol, [])
+    return shell.meshctl("trace", caller.argument, target, *options) if caller.tracked and target else ""

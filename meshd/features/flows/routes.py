@@ -1,0 +1,85 @@
+"""The route that collects all hosts' flows."""
+
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+
+import trio
+from msgspec.structs import replace
+
+from meshd.errors import BadRequest, NotFound
+from meshd.features.diagnose import stopped
+from meshd.features.flows import merge
+from meshd.features.flows.ends import stopped_end
+from meshd.features.flows.report import QUERY, Question
+from meshd.features.flows.shapes import Flows
+from meshd.features.flows.tracked import LOOK_BACK
+from meshd.features.hosts import queries
+from meshd.features.networks import networks
+from meshd.system.agent.cluster import Cluster
+from meshd.system.http.route import QUOTED_MAX_CHARS, SWITCH, Call, Query, Route
+
+STOPPED_MAX = 50  # the stopped containers in a question, which must fit into one message
+PARAMETERS = (
+    Query("network", "Only flows with an end on this network."),
+    Query("project", "Only flows with an end in this Compose project or Kubernetes namespace."),
+    Query("endpoint", "Only flows from or to this endpoint, Compose service, service, host or address."),
+    Query("expand", "1 lists each replica and each outside address separately.", SWITCH),
+)
+
+
+async def _list_flows(cluster: Cluster, call: Call) -> Flows:
+    """List the connections of all hosts' endpoints by caller, callee and port."""
+    filters, valid = _filters(cluster, call)
+    question = Question(filters, expand := call.switch("expand"))
+    containers = None
+    if filters.keys() - {"network"}:
+        containers = (await stopped.collect(cluster)).containers
+        selected = [c for c in containers if question.matched_by(stopped_end(c, expand=expand)) - {"network"}]
+        question = replace(question, stopped=selected[:STOPPED_MAX])
+    hosts = {cluster.me, *cluster.members} - cluster.gone()
+    answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
+    reports = [answers[host] for host in sorted(answers)]
+    warnings = {
+        f"the connections of {cluster.host_name(host)} are missing: {why}" for host, why in errors.items()
+    }
+    for name in sorted(filters.keys() - valid.union(*(each.matched for each in reports))):
+        what = f"no {name} {call.request.query[name]!r}"
+        if not errors:
+            raise NotFound(what, "meshctl endpoint ls -o wide lists the endpoints, their networks and labels")
+        warnings.add(f"the hosts that answered have {what}")
+    rows = [row for each in reports for row in each.rows]
+    if containers is None and any("unknown" in (r.flow.source.kind, r.flow.destination.kind) for r in rows):
+        containers = (await stopped.collect(cluster)).containers
+    former = {
+        (each.network, ip): stopped_end(each, expand=expand).party
+        for each in sorted(containers or (), key=lambda each: each.stopped_at or 0)
+        for ip in each.ips
+    }
+    flows, cut = await trio.to_thread.run_sync(partial(merge.merged, rows, former, expand=expand))
+    warnings.update(cut, *(each.warnings for each in reports))
+    is_cut = bool(cut) or any(each.cut for each in reports)
+    return Flows(cluster.clock.wall_ms() / 1000, LOOK_BACK, is_cut, sorted(warnings), flows)
+
+
+def _filters(cluster: Cluster, call: Call) -> tuple[dict[str, str], set[str]]:
+    """Return the filters in the form that hosts compare, and those that are valid even without a match."""
+    filters = {name: value for name, value in call.request.query.items() if name != "expand"}
+    valid = set()
+    for name, value in filters.items():
+        if not 0 < len(value) <= QUOTED_MAX_CHARS:
+            raise BadRequest(f"{name}: must have 1 to {QUOTED_MAX_CHARS} characters")
+    if "network" in filters:
+        with suppress(NotFound):  # it may be another host's bridge network
+            id_ = networks.resolve(cluster, filters["network"]).id
+            filters["network"] = cluster.networks.display_name(id_) or filters["network"]
+            valid.add("network")
+    if "endpoint" in filters:
+        filters["endpoint"] = filters["endpoint"].lower()
+        with suppress(ValueError):
+            filters["endpoint"] = str(ip_address(filters["endpoint"]))
+            valid.add("endpoint")
+    return filters, valid
+
+
+ROUTES = (Route("GET", "/v1/flows", _list_flows, query=PARAMETERS),)

@@ -1,0 +1,94 @@
+"""The JSON types of flows, in the API and between hosts."""
+
+from typing import Literal
+
+import msgspec
+
+State = Literal["denied", "unanswered", "audit", "ok"]
+STATES: tuple[State, ...] = ("denied", "unanswered", "audit", "ok")  # worst first
+PartyKind = Literal["compose", "endpoint", "pod", "client", "service", "host", "outside", "unknown"]
+Called = tuple[PartyKind, str, str, str]
+"""The kind, name and network of a callee, and the port."""
+
+
+class Party(msgspec.Struct, frozen=True):
+    """The caller or the callee of a flow.
+
+    The kind "compose" stands for the containers of a Compose service, and its ``name`` is PROJECT/SERVICE.
+    For "outside" and "unknown", ``name`` is an address. An unknown address is within the network, but belongs
+    to no endpoint. ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address
+    is that of a stopped container.
+    """
+
+    kind: PartyKind
+    name: str
+    network: str = ""
+    project: str = ""
+    hosts: tuple[str, ...] = ()
+    stopped: bool = False
+
+    def called(self, port: str) -> Called:
+        """Identify a port of this party."""
+        return self.kind, self.name, self.network, port
+
+
+class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
+    """The connections from one caller to one port of a callee.
+
+    ``via`` is the published port or Kubernetes Service address that was called, if any. ``open`` includes
+    active UDP flows and pings. ``unanswered`` counts TCP connection attempts that were refused or got no
+    reply. ``denied_packets`` counts all packets that a policy has dropped or audited, and ``remedy`` is the
+    command that would allow them. ``trace`` is a command that diagnoses the flow, or empty.
+    """
+
+    network: str
+    source: Party
+    destination: Party
+    port: str
+    via: str = ""
+    state: State = "ok"
+    open: int = 0
+    closed: int = 0
+    unanswered: int = 0
+    denied_packets: int = 0
+    trace: str = ""
+    remedy: str = ""
+
+    @property
+    def connections(self) -> int:
+        """The number of connections in all states."""
+        return self.open + self.closed + self.unanswered
+
+
+class LookBack(msgspec.Struct, frozen=True):
+    """For how many seconds after its last packet a flow is listed.
+
+    ``open`` is for open TCP connections, ``tcp`` for closed and unanswered ones, and ``datagrams`` for all
+    other protocols.
+    """
+
+    open: int
+    tcp: int
+    datagrams: int
+    denied: int
+
+
+class Flows(msgspec.Struct, frozen=True):
+    """The cluster's flows, with the failing ones first.
+
+    ``warnings`` say what is missing. ``cut`` is true if flows are missing because of a size limit.
+    """
+
+    time: float
+    look_back_s: LookBack
+    cut: bool
+    warnings: list[str]
+    flows: list[FlowTotal]
+
+
+class Row(msgspec.Struct, frozen=True):
+    """A flow as one host sees it, with what it takes to recognise the same flow in another host's report."""
+
+    flow: FlowTotal
+    masqueraded: bool = False  # the callee sees the caller's host instead of the caller
+    reached_as: frozenset[Called] = frozenset()  # what a caller may have called to reach this callee

@@ -1,0 +1,171 @@
+"""Counts the connections in the policy's nftables sets (policy/nftables/tracking.py). Functions block."""
+
+import contextlib
+import errno
+import struct
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from socket import IPPROTO_TCP, IPPROTO_UDP
+from typing import Literal, NamedTuple
+
+from meshd.core.plan.elements import IFNAME_BYTES, PREFIX
+from meshd.errors import KernelError
+from meshd.features.flows.shapes import LookBack
+from meshd.features.policy.nftables.fragments import FAMILY, IN, OUT
+from meshd.features.policy.nftables.reusedports import LINGER_S
+from meshd.features.policy.nftables.tracking import BRIEF_S, FLOW_S, HALF_CLOSED_S, IDLE_S
+from meshd.system.kernel import failures
+from meshd.system.kernel.firewall import nftelements
+from meshd.system.kernel.firewall.conntrack import Conntrack
+from meshd.system.kernel.netlink import netlink
+
+# A peer that vanishes leaves its connections open, hence a limit for those. Conntrack, which tells where
+# a translated flow leads, remembers datagrams for only 30 seconds.
+LOOK_BACK = LookBack(open=24 * 3600, tcp=BRIEF_S, datagrams=30, denied=180)
+ENTRIES_MAX = 100_000  # per set; the kernel's time for a dump grows with the square of its size
+HANDSHAKE_S = 0.4  # how long a connection attempt may take before it counts as unanswered
+
+Outcome = Literal["open", "closed", "unanswered"]
+_Entry = tuple[bytes, bytes, int, int, int]  # bridge port, peer's address, protocol, own port, peer's port
+
+
+class Calls(NamedTuple):
+    """The connections between a local endpoint and one address that have the same server port."""
+
+    device: bytes  # the endpoint's bridge port, as ``device_key`` returns it
+    outgoing: bool
+    peer: bytes
+    protocol: int
+    port: int
+    backend: tuple[bytes, int] | None = None  # the address and port to which this host has redirected them
+    keeps_source: bool = False  # that backend sees the caller's own address
+
+
+def device_key(name: str) -> bytes:
+    """Return the name of a bridge port as the sets hold it."""
+    return name.encode().ljust(IFNAME_BYTES, b"\0")
+
+
+class _TooManyError(Exception):
+    """Ends the dump of a set."""
+
+
+class Reading:
+    """One reading of an nftables table's sets."""
+
+    def __init__(self, table: str) -> None:
+        self._table = table
+        self.found = False  # whether the table exists
+        self.cut = False  # whether a set had more than ENTRIES_MAX entries
+
+    def count(self, routed_from: Callable[[bytes, bytes], bytes]) -> dict[Calls, Counter[Outcome]]:
+        """Count the connections. Raises KernelError.
+
+        ``routed_from`` takes a bridge port and a called address. It returns the caller's address if the call
+        leaves the network, so that the host may redirect it, and otherwise b"".
+        """
+        began = time.monotonic()
+        attempts = {way: self._entries("brief", way) for way in (IN, OUT)}
+        outcomes = {way: dict(self._answered(way, attempts[way])) for way in (IN, OUT)}
+        for way, waiting in attempts.items():
+            if waiting:
+                youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
+                time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
+                outcomes[way].update(self._after_handshake(way, waiting))
+        totals: dict[Calls, Counter[Outcome]] = defaultdict(Counter)
+        for calls, outcome in _take_redirected(outcomes[OUT], routed_from):
+            totals[calls][outcome] += 1
+        for way, entries in outcomes.items():
+            counts = Counter(
+                (device, peer, protocol, peer_port if way == OUT else own_port, outcome)
+                for (device, peer, protocol, own_port, peer_port), outcome in entries.items()
+            )
+            for (device, peer, protocol, port, outcome), count in counts.items():
+                totals[Calls(device, way == OUT, peer, protocol, port)][outcome] = count
+        return totals
+
+    def _answered(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
+        """Yield all flows except TCP connection attempts, and remove them from ``attempts``."""
+        # Connections move from ``open`` to ``closed``, so this order misses none.
+        opened, closed = self._entries("open", way), self._entries("closed", way)
+        half_closed = self._entries("half", IN) | self._entries("half", OUT)
+        yield from ((entry, "closed") for entry in closed)
+        for entry, left_s in opened.items():
+            timeout_s = IDLE_S if left_s > HALF_CLOSED_S else HALF_CLOSED_S if left_s > LINGER_S else LINGER_S
+            if timeout_s == IDLE_S and entry not in half_closed:
+                if IDLE_S - left_s <= LOOK_BACK.open:
+                    yield entry, "open"
+            elif timeout_s - max(left_s, half_closed.get(entry, 0)) <= LOOK_BACK.tcp:
+                yield entry, "closed"
+        for entry, left_s in (self._entries("flows", way) | self._entries("others", way)).items():
+            if FLOW_S - left_s <= LOOK_BACK.datagrams:
+                yield entry, "open"
+        for entry in [*attempts]:
+            if entry[2] != IPPROTO_TCP:  # a flow beyond its opener's rate limit
+                yield entry, "open"
+            if entry[2] != IPPROTO_TCP or entry in opened or entry in closed:
+                del attempts[entry]
+
+    def _after_handshake(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
+        """Yield the attempts that still have no answer. One that ended with a reset is in both sets."""
+        began = time.monotonic()
+        waiting, closed = self._entries("brief", way), self._entries("closed", way)
+        if len(closed) <= ENTRIES_MAX:
+            took_s = time.monotonic() - began  # an entry may have expired between the two dumps
+            for entry in attempts:
+                if waiting.get(entry, 0) > took_s and entry not in closed:
+                    yield entry, "unanswered"
+
+    def _entries(self, kind: str, way: str) -> dict[_Entry, float]:
+        """Return the entries of a set in both IP versions, with the seconds until they expire."""
+        found: dict[_Entry, float] = {}
+        implied = IPPROTO_UDP if kind == "flows" else IPPROTO_TCP
+        for version, size in ((4, 4), (6, 16)):
+            # The key's field for the protocol has no bytes in the sets of a single protocol.
+            field = "1s3x" if kind in ("brief", "others") else "0s"
+            layout = struct.Struct(f">{IFNAME_BYTES}s{size}s{field}H2xH2x")
+            for key, left_s in self._dump(f"{kind}_{way}{version}"):
+                device, peer, protocol, own_port, peer_port = layout.unpack(key)
+                found[device, peer, protocol[0] if protocol else implied, own_port, peer_port] = left_s
+        return found
+
+    def _dump(self, name: str) -> Iterator[tuple[bytes, float]]:
+        found: dict[bytes, float] = {}
+
+        def take(chunk: bytes) -> None:
+            found.update(nftelements.parse_lifetimes(chunk))
+            if len(found) > ENTRIES_MAX:
+                raise _TooManyError
+
+        with failures.as_kernel_error("the tracked connections"):
+            link = netlink.Netlink(netlink.NETLINK_NETFILTER)
+        try:
+            link.dump_once(nftelements.dump_request(FAMILY, self._table, PREFIX + name), take)
+            self.found = True
+        except _TooManyError:
+            self.cut = True
+        except KernelError as error:
+            if error.errno != errno.ENOENT:  # the sets for IPv6 exist only where it is used
+                raise
+        finally:
+            link.close()
+        yield from found.items()
+
+
+def _take_redirected(
+    outgoing: dict[_Entry, Outcome], routed_from: Callable[[bytes, bytes], bytes]
+) -> Iterator[tuple[Calls, Outcome]]:
+    """Remove the connections that this host's DNAT has redirected from ``outgoing``, and yield them."""
+    called = {entry[:2] for entry in outgoing}
+    devices = {(source, peer): device for device, peer in called if (source := routed_from(device, peer))}
+    if not devices:
+        return
+    with contextlib.closing(Conntrack()) as conntrack:
+        for nat, own_port in conntrack.redirected_between(devices.keys()):
+            device, backend = devices[nat.src, nat.dst], (nat.reply_src, nat.from_port)
+            if outcome := outgoing.pop((device, nat.dst, nat.protocol, own_port, nat.dport), None):
+                # With br_netfilter, the connection has a second entry, and only that one sees the replies.
+                outcome = outgoing.pop((device, backend[0], nat.protocol, own_port, backend[1]), outcome)
+                keeps_source = nat.reply_dst == nat.src
+                yield Calls(device, True, nat.dst, nat.protocol, nat.dport, backend, keeps_source), outcome

@@ -1,0 +1,172 @@
+"""The list of flows on hosts in memory. The kernel's sets are replaced; tests/lab has the real ones."""
+
+from collections import Counter, defaultdict
+from ipaddress import ip_address
+from types import SimpleNamespace
+
+import pytest
+
+from meshd.core.plan import elements, names
+from meshd.errors import BadRequest, NotFound
+from meshd.features.flows import merge, report, routes, tracked
+from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S, IDLE_S, SETS
+from meshd.system.http.route import Call
+from tests.support.stopping import Container, docker_hosts
+
+
+class Sets(defaultdict):
+    """The sets of all hosts. Each host ignores the bridge ports that it does not have."""
+
+    def put(self, name, container, peer, own_port, peer_port, left_s=None):
+        fields = [
+            names.veth(container.id),
+            ip_address(peer).packed,
+            own_port.to_bytes(2),
+            peer_port.to_bytes(2),
+        ]
+        if name.startswith("brief"):
+            fields.insert(2, 6)
+        self[name][elements.encode(SETS[name].key, fields)] = left_s or SETS[name].timeout_s - 1
+
+    def connect(self, caller, callee, port=5432, kind="open"):
+        self.put(f"{kind}_out4", caller, callee.ip, 40_000, port)
+        self.put(f"{kind}_in4", callee, caller.ip, port, 40_000)
+
+
+@pytest.fixture
+def sets(monkeypatch):
+    made = Sets(dict)
+
+    def dump(reading, name):
+        reading.found = True
+        return [*made[name].items()]
+
+    monkeypatch.setattr(tracked.Reading, "_dump", dump)
+    return made
+
+
+@pytest.fixture
+async def site(tmp_path):
+    one, two, three = await docker_hosts(tmp_path)
+    places = {
+        "app": (one, "wiki/app"),
+        "db": (two, "wiki/db"),
+        "web": (two, "blog/web"),
+        "other_db": (one, "blog/db"),
+    }
+    return SimpleNamespace(third=three, **{name: await Container(*at).start() for name, at in places.items()})
+
+
+async def flows_on(host, **query):
+    return await routes.ROUTES[0].handler(host, Call(SimpleNamespace(query=query), ""))
+
+
+def pairs(found):
+    return [f"{each.source.name} > {each.destination.name}" for each in found.flows]
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ({}, ["blog/web > blog/db", "wiki/app > wiki/db"]),
+        ({"endpoint": "DB"}, ["blog/web > blog/db", "wiki/app > wiki/db"]),
+        ({"endpoint": "wiki/db"}, ["wiki/app > wiki/db"]),
+        ({"endpoint": "db", "project": "blog"}, ["blog/web > blog/db"]),
+        ({"endpoint": "wiki-app-1", "expand": "1"}, ["wiki-app-1 > wiki-db-1"]),
+        ({"network": "wiki"}, ["wiki/app > wiki/db"]),
+        ({"network": "wiki", "project": "blog"}, []),
+        ({"endpoint": "203.0.113.1"}, []),
+    ],
+)
+async def test_filters_select_flows_by_either_end(site, sets, query, expected):
+    sets.connect(site.app, site.db)
+    sets.connect(site.web, site.other_db)
+    found = await flows_on(site.third, **query)
+    assert (pairs(found), found.warnings) == (expected, [])
+    assert all(each.open == 1 for each in found.flows)
+
+
+@pytest.mark.parametrize("name", ["network", "project", "endpoint"])
+async def test_a_mistyped_or_empty_filter_is_an_error(site, sets, name):
+    with pytest.raises(NotFound, match=f"no {name} 'wikki'"):
+        await flows_on(site.third, **{name: "wikki"})
+    with pytest.raises(BadRequest):
+        await flows_on(site.third, **{name: ""})
+
+
+@pytest.mark.parametrize("query", [{}, {"endpoint": "wiki/db"}])
+async def test_calls_to_a_stopped_container_name_it(site, sets, query):
+    sets.connect(site.db, site.app, 80)
+    await site.db.stop()
+    sets.connect(site.app, site.db, kind="brief")
+    (flow,) = (await flows_on(site.third, **query)).flows
+    callee = flow.destination
+    assert (callee.name, callee.stopped, callee.hosts, flow.state) == (
+        "wiki/db",
+        True,
+        ("host2",),
+        "unanswered",
+    )
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        ({"open_out4": IDLE_S - 3600}, "open"),
+        ({"open_out4": IDLE_S - 2 * 86_400}, None),
+        ({"open_out4": IDLE_S - 60, "half_in4": IDLE_S - 2}, "closed"),
+        ({"open_out4": IDLE_S - 60, "half_out4": IDLE_S - 60}, None),
+        ({"open_out4": HALF_CLOSED_S - 2}, "closed"),
+        ({"open_out4": 28, "brief_out4": 8}, "closed"),
+        ({"open_out4": 15}, None),
+        ({"closed_out4": 8, "brief_out4": 8}, "closed"),
+        ({"brief_out4": 8}, "unanswered"),
+        ({"flows_out4": FLOW_S - 20}, "open"),
+        ({"flows_out4": FLOW_S - 40}, None),
+    ],
+)
+async def test_the_sets_and_the_age_of_a_connection_give_its_state(site, sets, entries, expected):
+    for name, left_s in entries.items():
+        sets.put(name, site.app, site.db.ip, 40_000, 5432, left_s)
+    flows = (await flows_on(site.third)).flows
+    counts = [+Counter(open=each.open, closed=each.closed, unanswered=each.unanswered) for each in flows]
+    assert counts == ([{expected: 1}] if expected else [])
+
+
+async def test_a_handshake_that_is_under_way_is_no_failure(site, sets, monkeypatch):
+    sets.put("brief_out4", site.app, site.db.ip, 40_000, 5432, left_s=10)
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: seconds and sets["brief_out4"].clear())
+    monkeypatch.setattr(tracked, "time", clock)
+    assert (await flows_on(site.third)).flows == []
+
+
+async def test_a_port_scan_is_cut_and_does_not_displace_the_applications(site, sets, monkeypatch):
+    monkeypatch.setattr(merge, "FLOWS_MAX", 5)
+    sets.connect(site.app, site.db)
+    for port in range(1, 20):
+        sets.put("brief_in4", site.app, "203.0.113.1", port, 40_000)
+    found = await flows_on(site.third)
+    assert pairs(found) == [*["203.0.113.1 > wiki/app"] * 4, "wiki/app > wiki/db"]
+    assert (found.cut, found.warnings) == (True, [merge.CUT])
+
+
+async def test_a_host_that_is_down_is_named_and_may_have_the_wanted_endpoint(site, sets):
+    sets.connect(site.app, site.db)
+    site.third.world.down.add(site.db.host.me)
+    found = await flows_on(site.third)
+    assert pairs(found) == ["wiki/app > wiki/db"]
+    assert "host2 are missing" in found.warnings[0]
+    assert "no endpoint 'cache'" in (await flows_on(site.third, endpoint="cache")).warnings[1]
+
+
+async def test_hosts_without_their_table_say_so(site, monkeypatch):
+    monkeypatch.setattr(tracked.Reading, "_dump", lambda *_: [])
+    assert [each.split()[:2] for each in (await flows_on(site.third)).warnings] == [
+        ["host1", "lacks"],
+        ["host2", "lacks"],
+    ]
+
+
+async def test_a_bug_in_a_hosts_answer_is_reported_instead_of_ending_its_daemon(site, monkeypatch):
+    monkeypatch.setattr(report, "Ends", None)
+    assert ["internal error" in each for each in (await flows_on(site.third)).warnings] == [True] * 3
