@@ -37,7 +37,7 @@ def test_stopped_containers_are_reported_also_after_a_rollback(engines):
         docker.well("rm", "-f", "removed")
         expected = {"db": (0, False), "migrate": (0, True), "broken": (1, False)}
         wait_for("the list", SOON_S, lambda: listed() == expected)
-        summary = ", 2 stopped containers\nstopped: db on host2, broken on host2\n"
+        summary = ", 2 stopped containers (db on host2, broken on host2)\n"
         wait_for("the status", SOON_S, lambda: summary in here.meshctl("status").stdout)
 
         with released_package(there.lab, WITHOUT_LAST_RUNS) as earlier:

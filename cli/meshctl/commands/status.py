@@ -10,11 +10,11 @@ from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import CommandError
 from meshctl.output import Invocation, forget_command
-from meshctl.table import coloured_state, format_quantity, pairs, printable
+from meshctl.table import coloured_state, first_few, format_quantity, pairs, printable
 
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
-SHOWN = 5  # maximum number of hosts or containers named in one line
+SHOWN = 5  # maximum number of hosts named in one line
 
 
 @click.command()
@@ -43,12 +43,9 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
     containers = {"unhealthy": _containers(found.get("unhealthy") or []), "stopped": _stopped(client, found)}
-    notes = []
     for state, names in containers.items():
         if names:
-            figures += f", {_count(len(names), f'{state} container')}"
-            more = f" and {len(names) - SHOWN} more (meshctl map)" if len(names) > SHOWN else ""
-            notes.append(f"{state}: {', '.join(names[:SHOWN])}{more}")
+            figures += f", {_count(len(names), f'{state} container')} ({first_few(names)})"
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
     figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
@@ -57,11 +54,11 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     figures += "; acceleration is starting" if acceleration.get("problem") == "starting" else ""
     troubles = _problem_lines(client, found)
     if not troubles:
-        return ["; ".join([f"all is well on {name}: {figures}", *drained]), *notes]
+        return ["; ".join([f"all is well on {name}: {figures}", *drained])]
     lines = [
         coloured_state(line, 0, line.partition(":")[0]) if terminal.colours() else line for line in troubles
     ]
-    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained, *notes]
+    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
 
 
 def _stopped(client: Client, found: dict[str, Any]) -> list[str]:

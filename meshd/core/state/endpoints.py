@@ -15,9 +15,7 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         super().__init__()
         self._hosts: dict[NetworkId, dict[HostId, None]] = {}
         self._networks: dict[HostId, dict[NetworkId, None]] = {}
-        self.unhealthy: dict[
-            EndpointId, Endpoint
-        ] = {}  # those that fail Docker's or a service's health check
+        self.unhealthy: dict[EndpointId, Endpoint] = {}  # those that fail a health check
 
     def count_by_host(self, network: NetworkId) -> Counter[HostId]:
         """Count a network's endpoints by host."""

@@ -26,9 +26,8 @@ def test_unhealthy_and_stopped_containers_are_counted_and_named(daemon, meshctl)
     result = meshctl("status")
     assert result.exit_code == 0
     assert result.stdout.splitlines() == [
-        "all is well on host1: 2 hosts alive, 4 networks, 1 endpoint, 6 unhealthy containers, 1 stopped container",
-        "unhealthy: a on h, b on h, c on h, d on h, e on h and 1 more (meshctl map)",
-        "stopped: db on host2",
+        "all is well on host1: 2 hosts alive, 4 networks, 1 endpoint, 6 unhealthy containers "
+        "(a on h, b on h, c on h, d on h, e on h and 1 more), 1 stopped container (db on host2)",
     ]
 
 
