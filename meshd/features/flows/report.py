@@ -18,7 +18,7 @@ from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows import merge, tracked
 from meshd.features.flows.ends import End, Ends, container_end
 from meshd.features.flows.shapes import FlowTotal, Party, Row
-from meshd.features.flows.tracked import LOOK_BACK, Calls, Outcome
+from meshd.features.flows.tracked import LOOK_BACK, NO_CONNECTIONS, Calls, Counts
 from meshd.features.policy.audit import denied, history
 from meshd.features.policy.audit.denied import DeniedFlow
 from meshd.features.policy.audit.recorder import Recorder
@@ -104,7 +104,7 @@ class _Reporter:
         warnings = [*self._warnings(reading, totals), *merge.cut(rows)]
         return Report(rows, reading.cut or merge.CUT in warnings, warnings, matched)
 
-    def _warnings(self, reading: tracked.Reading, totals: Mapping[Calls, Counter[Outcome]]) -> Iterator[str]:
+    def _warnings(self, reading: tracked.Reading, totals: Mapping[Calls, Counts]) -> Iterator[str]:
         ends, question = self._ends, self._question
         host = ends.of(ends.me).party.name
         if self._devices and not reading.found:
@@ -129,11 +129,11 @@ class _Reporter:
             return b""
         return next((ip for ip in endpoint.ips if len(ip) == len(peer)), b"")
 
-    def _connections(self, totals: Mapping[Calls, Counter[Outcome]]) -> Iterator[Row]:
+    def _connections(self, totals: Mapping[Calls, Counts]) -> Iterator[Row]:
         """Describe the connections that this host is to count."""
         named: Counter[Calls] = Counter()
-        others: dict[Calls, Counter[Outcome]] = {}
-        for calls, counts in sorted(totals.items(), key=lambda each: -each[1].total()):
+        others: dict[Calls, Counts] = {}
+        for calls, counts in sorted(totals.items(), key=lambda each: -sum(each[1].values())):
             if (calls.backend[0] if calls.backend else calls.peer) in _NAME_SERVERS:
                 continue
             own = self._ends.of(self._devices[calls.device])
@@ -141,13 +141,14 @@ class _Reporter:
             if (peer.tracked and not calls.outgoing) or not self._question.wants(own, peer):
                 continue
             if not calls.outgoing and (peer.party.kind == "unknown" or peer.party.stopped):
-                del counts["open"]  # the caller has ended without closing them
+                counts["open"] = 0  # the caller has ended without closing them
             if peer.party.kind == "outside" and not via and not self._question.expand:
                 named[group := calls._replace(peer=b"")] += 1
                 if named[group] > OUTSIDERS_MAX:
-                    others.setdefault(group, Counter()).update(counts)
+                    before = others.get(group, NO_CONNECTIONS)
+                    others[group] = {outcome: count + before[outcome] for outcome, count in counts.items()}
                     continue
-            if counts:
+            if any(counts.values()):
                 yield self._row(calls, counts, peer, port, via)
         for group, counts in others.items():
             yield self._row(group, counts, _OTHERS, group.port, "")
@@ -163,7 +164,7 @@ class _Reporter:
             behind = ends.at(network, calls.backend[0]), calls.backend[1]
         return (*behind, str(Address(peer.party.name, calls.port))) if behind else (peer, calls.port, "")
 
-    def _row(self, calls: Calls, counts: Counter[Outcome], peer: End, port: int, via: str) -> Row:
+    def _row(self, calls: Calls, counts: Counts, peer: End, port: int, via: str) -> Row:
         own, protocol = self._ends.of(self._devices[calls.device]), protocol_name(calls.protocol)
         caller, callee = (own, peer) if calls.outgoing else (peer, own)
         flow = FlowTotal(

@@ -27,6 +27,8 @@ ENTRIES_MAX = 100_000  # per set; the kernel's time for a dump grows with the sq
 HANDSHAKE_S = 0.4  # how long a connection attempt may take before it counts as unanswered
 
 Outcome = Literal["open", "closed", "unanswered"]
+Counts = dict[Outcome, int]  # unlike a Counter, this costs the garbage collector nothing
+NO_CONNECTIONS: Counts = {"open": 0, "closed": 0, "unanswered": 0}
 _Entry = tuple[bytes, bytes, int, int, int]  # bridge port, peer's address, protocol, own port, peer's port
 
 
@@ -59,7 +61,7 @@ class Reading:
         self.found = False  # whether the table exists
         self.cut = False  # whether a set had more than ENTRIES_MAX entries
 
-    def count(self, routed_from: Callable[[bytes, bytes], bytes]) -> dict[Calls, Counter[Outcome]]:
+    def count(self, routed_from: Callable[[bytes, bytes], bytes]) -> dict[Calls, Counts]:
         """Count the connections. Raises KernelError.
 
         ``routed_from`` takes a bridge port and a called address. It returns the caller's address if the call
@@ -73,7 +75,7 @@ class Reading:
                 youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
                 time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
                 outcomes[way].update(self._after_handshake(way, waiting))
-        totals: dict[Calls, Counter[Outcome]] = defaultdict(Counter)
+        totals: dict[Calls, Counts] = defaultdict(NO_CONNECTIONS.copy)
         for calls, outcome in _take_redirected(outcomes[OUT], routed_from):
             totals[calls][outcome] += 1
         for way, entries in outcomes.items():

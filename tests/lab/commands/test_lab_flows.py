@@ -5,12 +5,14 @@ import socket
 import struct
 import subprocess
 from contextlib import ExitStack, closing
+from ipaddress import IPv4Address
 
 import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.features.flows.report import OUTSIDERS_MAX
+from meshd.features.flows.tracked import ENTRIES_MAX
 from tests.lab.labtools import released_package
 from tests.support.lab_services import PUBLISHED, SPREAD_S, set_br_netfilter, site_in
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, resolves
@@ -222,6 +224,23 @@ def test_warnings_name_a_macvlan_network_and_a_host_with_the_previous_release(
     finally:
         two.stop()
         two.start()
+
+
+@pytest.mark.long
+def test_more_connections_than_a_host_reads_are_reported_as_cut(lab2, overlay, attach, stack):
+    one, two = lab2.hosts
+    web, where = attach(two, overlay, "--name", "web"), "bridge meshd_policy m_open_in4"
+    two.wait_in_sync()
+    stack.callback(two.run, "nft", f"flush set {where}")
+    clients = (IPv4Address("198.18.0.0") + number for number in range(ENTRIES_MAX + 5000))
+    script = ", ".join(f"{web.port} . {ip} . 443 . 40000" for ip in clients)
+    subprocess.run(
+        two.argv("nft", "-f", "-"), input=f"add element {where} {{ {script} }}", text=True, check=True
+    )
+    found = one.get("flows")
+    assert (found["cut"], len(found["flows"])) == (True, OUTSIDERS_MAX + 1)
+    assert "host2 has more than 100,000" in found["warnings"][0]
+    assert sum(each["open"] for each in found["flows"]) >= ENTRIES_MAX
 
 
 @pytest.mark.long
