@@ -80,7 +80,7 @@ class OffloadShape(msgspec.Struct, frozen=True):
 
 
 class UnhealthyShape(msgspec.Struct, frozen=True, order=True):
-    """A container that fails Docker's or a service's health check."""
+    """A container that is paused, or fails Docker's or a service's health check."""
 
     name: str
     host: str

@@ -141,8 +141,8 @@ def overall(endpoint: Endpoint) -> Readiness:
 
 
 def fails_checks(endpoint: Endpoint) -> bool:
-    """Return whether an endpoint fails a health check, unless it is starting, stopping, paused or drained."""
-    if endpoint.health == Health.UNHEALTHY:
+    """Return whether an endpoint is paused or fails a check, unless it is starting, stopping or drained."""
+    if endpoint.health in (Health.UNHEALTHY, Health.PAUSED):
         return not endpoint.draining
     return bool(checkresults.failed(endpoint)) and _own_readiness(endpoint) is READY
 

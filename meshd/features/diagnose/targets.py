@@ -285,7 +285,7 @@ def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | 
     found = _local_first(tables, found)
     first = tables.attachments.get(found[0])
     if first is None or not tables.attachments.in_same_namespace(first) >= {*found}:
-        return only(tables, text, found)
+        return min(found) if "/" in text else only(tables, text, found)  # any replica of PROJECT/SERVICE
 
     def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
         endpoint = tables.endpoints[id_]

@@ -58,6 +58,12 @@ async def test_a_host_with_an_earlier_version_causes_no_fallback(hosts, wiki):
         await ends(hosts[3], "app", "db")
 
 
+async def test_any_replica_stands_for_a_source_given_as_project_and_service(hosts):
+    for host, name in zip(hosts[1:], ("wiki/app", "wiki/app", "wiki/db"), strict=True):
+        await Container(host, name).start()
+    assert (await ends(hosts[0], "wiki/app", "wiki/db")).source.name == "wiki-app-1"
+
+
 async def test_a_service_that_never_ran_is_not_taken_from_another_projects_network(hosts):
     for name in ("wiki/app", "blog/db"):
         await Container(hosts[0], name).start()

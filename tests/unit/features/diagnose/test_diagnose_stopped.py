@@ -89,7 +89,7 @@ async def test_hosts_that_cannot_answer_get_a_warning_each(hosts):
     assert "host3 does not answer" in down
 
 
-async def test_only_failed_health_checks_make_a_container_unhealthy(hosts):
+async def test_only_a_pause_or_a_failed_health_check_makes_a_container_unhealthy(hosts):
     for network in ("wiki", "blog"):
         await Container(hosts[1], "wiki/db", network).start(health="unhealthy")
     await Container(hosts[1], "wiki/new").start(health="starting", failing=("web",))
@@ -98,7 +98,8 @@ async def test_only_failed_health_checks_make_a_container_unhealthy(hosts):
     db = UnhealthyShape("wiki-db-1", "host2")
     assert unhealthy(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3")]
     await web.stop()
-    assert unhealthy(hosts[0]) == [db]
+    await Container(hosts[2], "wiki/job").start(health="paused")
+    assert unhealthy(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3")]
 
 
 async def test_for_recent_stops_only_hosts_that_lost_an_endpoint_are_asked(hosts):
