@@ -9,14 +9,16 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.commands.events import RESTART_S
+from meshctl.commands.status import container_names
 from meshctl.commands.watch import CLEAR
 from meshctl.errors import NotFound, NotReady, Unreachable
 from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation, write
 from meshctl.params import ENDPOINT, NETWORK
 from meshctl.report import note, warn
-from meshctl.table import moment
+from meshctl.table import first_few, moment
 
+FAILING = ("denied", "unanswered", "audit")
 ANSWER_S = 60.0  # the daemon may wait for a silent host twice
 FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
 
@@ -24,15 +26,17 @@ FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed 
 def _name(party: Record) -> str:
     if party["stopped"]:
         return f"{party['name']} (stopped)"
+    if party["kind"] == "unknown":
+        return f"{party['name']} (no endpoint)"
     if party["kind"] in ("service", "client") or (party["kind"] == "host" and party["hosts"]):
         return f"{party['name']} ({party['kind']})"
     return str(party["name"])
 
 
 FLOWS = Listing(
-    Column("NETWORK", "network", cut=True),
-    Column("FROM", lambda flow: _name(flow["from"]), cut=True),
-    Column("TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else ""), cut=True),
+    Column("NETWORK", "network"),
+    Column("FROM", lambda flow: _name(flow["from"])),
+    Column("TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else "")),
     Column("PORT", "port"),
     Column("OPEN", "open"),
     Column("CLOSED", "closed"),
@@ -67,7 +71,8 @@ def flows(
 
     Failing flows come first. FAILED counts the TCP connection attempts that were refused or got no reply,
     and STATE is then "unanswered". It is "denied" if a policy drops the flow, and "audit" if a policy in
-    audit mode would. Warnings name the hosts and networks whose connections are missing.
+    audit mode would. UDP and pings are only "sent", because their replies are not tracked.
+    Warnings name the hosts and networks whose connections are missing.
 
     With --follow and -o json, each update is one line.
     """
@@ -77,26 +82,42 @@ def flows(
         if invocation.output != "json" and choice.write is None:
             on_terminal = terminal.width() > 0
             write(f"{CLEAR if on_terminal else ''}{moment(found['time'], local=on_terminal)}\n")
-        _show(invocation, choice, found)
+        _show(invocation, choice, found, expand)
         found = _next_update(fetch)
-    _show(invocation, choice, found)
+    _show(invocation, choice, found, expand)
 
 
-def _show(invocation: Invocation, choice: ListOptions, found: Record) -> None:
+def _show(invocation: Invocation, choice: ListOptions, found: Record, expand: bool) -> None:
     shown = choice.select(found["flows"])
     invocation.emit(
-        found | {"flows": shown}, partial(choice.write or partial(FLOWS.lines, invocation), shown)
+        found | {"flows": shown}, partial(choice.write or partial(_table, invocation, expand), shown)
     )
     if invocation.output == "json":
         return
     warn(*found["warnings"])
+    if stopped := container_names(found["stopped"]):
+        warn(f"most calls to stopped containers fail unseen: {first_few(stopped)}")
     if choice.write is None:
         note(
             "this covers open connections and the last {tcp} s (UDP and ping: {datagrams} s, "
             "denied: {denied} s)".format_map(found["look_back_s"])
         )
-        if failing := next((each for each in shown if each["state"] != "ok" and each["trace"]), None):
-            note(f"to find the cause, run on {' or '.join(failing['from']['hosts'])}: {failing['trace']}")
+        if failing := next((each for each in shown if each["state"] in FAILING and each["trace"]), None):
+            note(f"to find the cause, run on {failing['trace_host']}: {failing['trace']}")
+
+
+def _table(invocation: Invocation, expand: bool, shown: list[Record]) -> list[str]:
+    """Format the flows. A narrow terminal loses the network's column, because cut names would be useless."""
+    # Replicas may have the same name on each host.
+    columns = [
+        each._replace(wide=False) if expand and "HOSTS" in each.head else each for each in FLOWS.columns
+    ]
+    lines = Listing(*columns).lines(invocation, shown)
+    if invocation.output != "wide" and 0 < terminal.width() < len(lines[0]) - len("STATE") + len(
+        "unanswered"
+    ):
+        return Listing(*columns[1:]).lines(invocation, shown)
+    return lines
 
 
 def _next_update(fetch: Callable[[], Record]) -> Record:

@@ -42,7 +42,10 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
-    containers = {"unhealthy": _containers(found.get("unhealthy") or []), "stopped": _stopped(client, found)}
+    containers = {
+        "unhealthy": container_names(found.get("unhealthy") or []),
+        "stopped": _stopped(client, found),
+    }
     for state, names in containers.items():
         if names:
             figures += f", {_count(len(names), f'{state} container')} ({first_few(names)})"
@@ -66,11 +69,11 @@ def _stopped(client: Client, found: dict[str, Any]) -> list[str]:
     if "unhealthy" in found and found.get("ready"):  # an earlier daemon has neither that key nor the route
         with contextlib.suppress(CommandError):  # the rest of the status matters more
             stopped = client.get("stopped", recent=1)["containers"]
-            return _containers([each for each in stopped if not each["finished"]])
+            return container_names([each for each in stopped if not each["finished"]])
     return []
 
 
-def _containers(entries: list[dict[str, Any]]) -> list[str]:
+def container_names(entries: list[dict[str, Any]]) -> list[str]:
     """Name each container once, although it may have an entry for each of its networks."""
     return [*dict.fromkeys(printable(f"{each['name']} on {each['host']}") for each in entries)]
 

@@ -1,6 +1,6 @@
 """Finds out who has an address, and where a published port leads. No I/O."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
@@ -12,6 +12,7 @@ from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.elements import PROTOCOL_NAMES
 from meshd.core.state import compose, pods
 from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.core.state.names import names_of
 from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows.shapes import Called, Party, PartyKind
@@ -73,13 +74,17 @@ class Ends:
         self._lan_addresses: set[bytes] = set()
         self._published_backends: set[EndpointId] = set()
         self._stopped: dict[tuple[str, str], End] = {}
-        self._namesakes: Counter[str] = Counter()
+        self._ambiguous: set[str] = set()  # the names that several containers have
         self._described: dict[bytes, End] = {}
 
     def index(self, stopped: Iterable[StoppedContainer]) -> None:
         """Build the lookup tables."""
+        owners: dict[str, object] = {}
         for id_, endpoint in self.endpoints.items():
-            self._namesakes.update(iter(names_of(endpoint)))
+            owner = (endpoint.host, endpoint.name) if endpoint.ifname == DOCKER_IFNAME else id_
+            self._ambiguous |= {
+                name for name in names_of(endpoint) if owners.setdefault(name, owner) != owner
+            }
             for ip in endpoint.ips:
                 self._holders[endpoint.network, ip] = self._holders[None, ip] = id_
             if endpoint.published:
@@ -187,7 +192,7 @@ class Ends:
             [*endpoint.aliases, *map(text_ip, endpoint.ips), *ids],
             expand=self.expand,
         )
-        argument = end.argument if self._namesakes[end.argument.lower()] == 1 else ids[1]
+        argument = ids[1] if end.argument.lower() in self._ambiguous else end.argument
         return end._replace(argument=argument, id=id_, tracked=endpoint.network in self._subnets)
 
     def _service(self, id_: ServiceId) -> End:

@@ -32,6 +32,7 @@ def _identity(party: Party, expand: bool) -> Party:
 def _sum(one: FlowTotal, other: FlowTotal) -> FlowTotal:
     """Add ``other`` to a flow. The state and the commands are those of the worse one."""
     worse = min(one, other, key=lambda each: STATES.index(each.state))
+    traced = worse if worse.trace else one
     return replace(
         one,
         source=_on_both(one.source, other.source),
@@ -41,7 +42,8 @@ def _sum(one: FlowTotal, other: FlowTotal) -> FlowTotal:
         closed=one.closed + other.closed,
         unanswered=one.unanswered + other.unanswered,
         denied_packets=one.denied_packets + other.denied_packets,
-        trace=worse.trace or one.trace,
+        trace=traced.trace,
+        trace_host=traced.trace_host,
         remedy=worse.remedy or one.remedy or other.remedy,
     )
 
@@ -84,16 +86,9 @@ def merged(
 
 
 def _order(flow: FlowTotal) -> tuple[object, ...]:
+    urgency = STATES.index(flow.state), not (flow.destination.stopped or flow.destination.kind == "unknown")
     ends = flow.source.name, flow.destination.name
-    return (
-        STATES.index(flow.state),
-        flow.network,
-        ends,
-        len(flow.port),
-        flow.port,
-        flow.via,
-        flow.source.hosts,
-    )
+    return urgency, flow.network, ends, len(flow.port), flow.port, flow.via, flow.source.hosts
 
 
 def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
@@ -109,13 +104,21 @@ def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
             if theirs := calls.get(key):
                 shared = min(flow.open, theirs.open)
                 calls[key] = replace(theirs, open=theirs.open - shared)
-                flow = replace(flow, open=flow.open - shared)
-                if theirs.closed or theirs.unanswered:
-                    # These come and go between the two hosts' readings, so a difference would mean nothing.
-                    state = "ok" if flow.state == "unanswered" else flow.state
-                    flow = replace(flow, closed=0, unanswered=0, state=state)
+                closed, unanswered = (
+                    _excess(flow.closed, theirs.closed),
+                    _excess(flow.unanswered, theirs.unanswered),
+                )
+                state = "ok" if flow.state == "unanswered" and not unanswered else flow.state
+                flow = replace(
+                    flow, open=flow.open - shared, closed=closed, unanswered=unanswered, state=state
+                )
         if flow.connections or flow.denied_packets:
             yield replace(row, flow=flow)
+
+
+def _excess(seen: int, explained: int) -> int:
+    """Subtract counts of short connections. A small remainder is noise, as hosts read at different times."""
+    return seen - explained if seen > 2 * explained else 0
 
 
 def _with_denials_at_callers(rows: list[Row], expand: bool) -> Iterator[FlowTotal]:

@@ -169,13 +169,13 @@ class _Reporter:
         caller, callee = (own, peer) if calls.outgoing else (peer, own)
         flow = FlowTotal(
             own.party.network, caller.party, callee.party, str(Ports(protocol, port, port)), via,
-            "unanswered" if counts["unanswered"] else "ok",
+            "unanswered" if counts["unanswered"] else "ok" if protocol == "tcp" else "sent",
             counts["open"], counts["closed"], counts["unanswered"],
         )  # fmt: skip
         indirect = bool(via) or peer.party.kind == "host"
         if calls.outgoing:
             target = text_ip(calls.peer) if indirect else peer.argument
-            flow = replace(flow, trace=_trace(own, target, protocol, calls.port))
+            flow = _with_trace(flow, own, target, protocol, calls.port)
             return Row(flow, masqueraded=indirect and not calls.keeps_source)
         return Row(
             flow, reached_as=frozenset(self._ends.reached_as(own.id, protocol, port) if indirect else ())
@@ -193,8 +193,8 @@ class _Reporter:
             total = FlowTotal(
                 shown.network, caller.party, callee.party, shown.port,
                 state="audit" if flow.audit else "denied", denied_packets=shown.packets, remedy=shown.remedy,
-                trace=_trace(caller, callee.argument, flow.protocol, flow.port),
             )  # fmt: skip
+            total = _with_trace(total, caller, callee.argument, flow.protocol, flow.port)
             if callee.id in ends.endpoints:
                 yield Row(total, reached_as=frozenset(ends.reached_as(callee.id, flow.protocol, flow.port)))
             else:
@@ -211,6 +211,10 @@ class _Reporter:
         return container_end(party, compose.origin(end.labels), (), expand=self._question.expand)
 
 
-def _trace(caller: End, target: str, protocol: str, port: int) -> str:
+def _with_trace(flow: FlowTotal, caller: End, target: str, protocol: str, port: int) -> FlowTotal:
+    """Add the command that diagnoses a flow, if its caller is a running endpoint."""
+    if not (caller.tracked and caller.id and target):
+        return flow
     options = {"tcp": ["--port", port], "udp": ["--port", port, "--udp"]}.get(protocol, [])
-    return shell.meshctl("trace", caller.argument, target, *options) if caller.tracked and target else ""
+    command = shell.meshctl("trace", caller.argument, target, *options)
+    return replace(flow, trace=command, trace_host=caller.party.hosts[0])

@@ -32,11 +32,10 @@ async def _list_flows(cluster: Cluster, call: Call) -> Flows:
     """List the connections of all hosts' endpoints by caller, callee and port."""
     filters, valid = _filters(cluster, call)
     question = Question(filters, expand := call.switch("expand"))
-    containers = None
-    if filters.keys() - {"network"}:
-        containers = (await stopped.collect(cluster)).containers
-        selected = [c for c in containers if question.matched_by(stopped_end(c, expand=expand)) - {"network"}]
-        question = replace(question, stopped=selected[:STOPPED_MAX])
+    ended = [(each, stopped_end(each, expand=expand)) for each in (await stopped.collect(cluster)).containers]
+    question = replace(
+        question, stopped=[each for each, end in ended if question.matched_by(end)][:STOPPED_MAX]
+    )
     hosts = {cluster.me, *cluster.members} - cluster.gone()
     answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
     reports = [answers[host] for host in sorted(answers)]
@@ -46,20 +45,20 @@ async def _list_flows(cluster: Cluster, call: Call) -> Flows:
     for name in sorted(filters.keys() - valid.union(*(each.matched for each in reports))):
         what = f"no {name} {call.request.query[name]!r}"
         if not errors:
-            raise NotFound(what, "meshctl endpoint ls -o wide lists the endpoints, their networks and labels")
+            raise NotFound(
+                what, f"meshctl {'network ls' if name == 'network' else 'endpoint ls -o wide'} lists them"
+            )
         warnings.add(f"the hosts that answered have {what}")
     rows = [row for each in reports for row in each.rows]
-    if containers is None and any("unknown" in (r.flow.source.kind, r.flow.destination.kind) for r in rows):
-        containers = (await stopped.collect(cluster)).containers
-    former = {
-        (each.network, ip): stopped_end(each, expand=expand).party
-        for each in sorted(containers or (), key=lambda each: each.stopped_at or 0)
-        for ip in each.ips
-    }
+    former = {(each.network, ip): end.party for each, end in reversed(ended) for ip in each.ips}
     flows, cut = await trio.to_thread.run_sync(partial(merge.merged, rows, former, expand=expand))
     warnings.update(cut, *(each.warnings for each in reports))
     is_cut = bool(cut) or any(each.cut for each in reports)
-    return Flows(cluster.clock.wall_ms() / 1000, LOOK_BACK, is_cut, sorted(warnings), flows)
+    now = cluster.clock.wall_ms() / 1000
+    since = 0 if filters else now - stopped.RECENT_S
+    missed = [each for each, end in ended if question.wants(end, end) and (each.stopped_at or now) >= since]
+    missed = [each for each in missed if not each.finished]
+    return Flows(now, LOOK_BACK, is_cut, sorted(warnings), flows, missed)
 
 
 def _filters(cluster: Cluster, call: Call) -> tuple[dict[str, str], set[str]]:

@@ -4,8 +4,10 @@ from typing import Literal
 
 import msgspec
 
-State = Literal["denied", "unanswered", "audit", "ok"]
-STATES: tuple[State, ...] = ("denied", "unanswered", "audit", "ok")  # worst first
+from meshd.features.diagnose.stopped import StoppedContainer
+
+State = Literal["denied", "unanswered", "audit", "ok", "sent"]
+STATES: tuple[State, ...] = ("denied", "unanswered", "audit", "ok", "sent")  # worst first
 PartyKind = Literal["compose", "endpoint", "pod", "client", "service", "host", "outside", "unknown"]
 Called = tuple[PartyKind, str, str, str]
 """The kind, name and network of a callee, and the port."""
@@ -35,10 +37,12 @@ class Party(msgspec.Struct, frozen=True):
 class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destination": "to"}):
     """The connections from one caller to one port of a callee.
 
+    ``state`` is "sent" instead of "ok" for protocols other than TCP, whose replies are not tracked.
     ``via`` is the published port or Kubernetes Service address that was called, if any. ``open`` includes
     active UDP flows and pings. ``unanswered`` counts TCP connection attempts that were refused or got no
     reply. ``denied_packets`` counts all packets that a policy has dropped or audited, and ``remedy`` is the
-    command that would allow them. ``trace`` is a command that diagnoses the flow, or empty.
+    command that would allow them. ``trace`` is a command that diagnoses the flow, or empty. It is best run
+    on ``trace_host``.
     """
 
     network: str
@@ -52,6 +56,7 @@ class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destinat
     unanswered: int = 0
     denied_packets: int = 0
     trace: str = ""
+    trace_host: str = ""
     remedy: str = ""
 
     @property
@@ -77,6 +82,8 @@ class Flows(msgspec.Struct, frozen=True):
     """The cluster's flows, with the failing ones first.
 
     ``warnings`` say what is missing. ``cut`` is true if flows are missing because of a size limit.
+    ``stopped`` has the stopped containers that the filters select or, without filters, those of the last
+    hour. Most calls to them fail before a packet is sent, and so are not among the flows.
     """
 
     time: float
@@ -84,6 +91,7 @@ class Flows(msgspec.Struct, frozen=True):
     cut: bool
     warnings: list[str]
     flows: list[FlowTotal]
+    stopped: list[StoppedContainer]
 
 
 class Row(msgspec.Struct, frozen=True):

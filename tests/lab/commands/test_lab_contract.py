@@ -73,7 +73,7 @@ COMMANDS: dict[str, Any] = {
     "endpoint inspect {endpoint}": ENDPOINT,
     "endpoint inspect {short}": ENDPOINT,
     "diff": DIFF,
-    "flows": {"time": float, "look_back_s": dict, "cut": {False}, "warnings": [str], "flows": [dict]},
+    "flows": {"time": float, "look_back_s": dict, "cut": {False}, "warnings": [str], "flows": [dict], "stopped": []},
     "metrics": [{"name": re.compile(r"meshd_\w+"), "labels": dict, "value": float}],
     "token": JOINING,
     "version": {"version": str, "daemon": str},

@@ -79,9 +79,9 @@ def test_connections_count_once_across_hosts_and_through_a_service(lab2, site, o
     assert [*map(summary, found["flows"])] == [
         "app > shop/web 9/tcp unanswered=1 unanswered",
         "app > shop/web 8000/tcp open=6 closed=1",
-        "app > shop/web 8000/udp open=1",
         "app > web 80/tcp open=5",
         "shop/web > web 80/tcp open=20",
+        "app > shop/web 8000/udp open=1 sent",
     ]
     assert (found["warnings"], found["cut"]) == ([], False)
     assert found["flows"][0]["trace"] == f"meshctl trace app {webs[1].name} --port 9"

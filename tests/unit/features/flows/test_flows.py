@@ -9,6 +9,7 @@ import pytest
 from meshd.core.plan import elements, names
 from meshd.errors import BadRequest, NotFound
 from meshd.features.flows import merge, report, routes, tracked
+from meshd.features.flows.shapes import FlowTotal, Party, Row
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S, IDLE_S, SETS
 from meshd.system.http.route import Call
 from tests.support.stopping import Container, docker_hosts
@@ -109,6 +110,27 @@ async def test_calls_to_a_stopped_container_name_it(site, sets, query):
     )
 
 
+async def test_a_stopped_container_without_flows_is_named_for_an_hour_or_when_asked_for(site, sets):
+    async def named(**query):
+        return [each.name for each in (await flows_on(site.third, **query)).stopped]
+
+    await site.db.stop()
+    await site.web.stop(code=0)
+    assert (await named(), await named(project="blog")) == (["wiki-db-1"], [])
+    site.third.world.time += 7200
+    assert (await named(), await named(project="wiki")) == ([], ["wiki-db-1"])
+
+
+async def test_the_trace_command_is_that_of_the_failing_replica(site, sets):
+    replica = await Container(site.third, "wiki/app").start()
+    await Container(site.db.host, "wiki/db", "blog").start()
+    sets.connect(site.app, site.db)
+    sets.connect(replica, site.db, kind="brief")
+    (flow,) = (await flows_on(site.app.host)).flows
+    assert flow.trace == f"meshctl trace {replica.id.hex()[:12]} wiki-db-1 --port 5432"
+    assert flow.trace_host == "host3"
+
+
 @pytest.mark.parametrize(
     ("entries", "expected"),
     [
@@ -138,6 +160,22 @@ async def test_a_handshake_that_is_under_way_is_no_failure(site, sets, monkeypat
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: seconds and sets["brief_out4"].clear())
     monkeypatch.setattr(tracked, "time", clock)
     assert (await flows_on(site.third)).flows == []
+
+
+@pytest.mark.parametrize(
+    ("seen", "left"),
+    [((5, 11, 0), None), ((7, 30, 0), (2, 20, 0, "ok")), ((5, 9, 3), (0, 0, 3, "unanswered"))],
+)
+def test_a_host_keeps_only_the_calls_that_its_containers_do_not_explain(seen, left):
+    app, web, host = (
+        Party(*each, hosts=("h",)) for each in (("endpoint", "app"), ("endpoint", "web"), ("host", "h"))
+    )
+    call = FlowTotal("blue", app, web, "80/tcp", "h:8080", "ok", 5, 10)
+    arrived = FlowTotal("blue", host, web, "80/tcp", "", "unanswered" if seen[2] else "ok", *seen)
+    rows = [Row(call, masqueraded=True), Row(arrived, reached_as=frozenset([web.called("80/tcp")]))]
+    flows, _ = merge.merged(rows, {}, expand=False)
+    found = {each.source: (each.open, each.closed, each.unanswered, each.state) for each in flows}
+    assert (found[app], found.get(host)) == ((5, 10, 0, "ok"), left)
 
 
 async def test_a_port_scan_is_cut_and_does_not_displace_the_applications(site, sets, monkeypatch):

@@ -20,15 +20,15 @@ def test_unhealthy_and_stopped_containers_are_counted_and_named(daemon, meshctl)
     db = {"name": "db", "host": "host2", "finished": False}
     unhealthy = [{"name": name, "host": "h"} for name in "abcdef"]
     daemon.answers["GET /v1/status"] = (200, {**STATUS, "unhealthy": unhealthy})
-    assert "1 endpoint, 6 unhealthy containers\n" in meshctl("status").stdout, "although /v1/stopped fails"
+    assert "1 endpoint, 6 unhealthy containers (" in meshctl("status").stdout, "although /v1/stopped fails"
     stopped = [db, db, db | {"name": "migrate", "finished": True}]
     daemon.answers["GET /v1/stopped?recent=1"] = (200, {"warnings": [], "containers": stopped})
     result = meshctl("status")
     assert result.exit_code == 0
-    assert result.stdout.splitlines() == [
+    assert result.stdout == (
         "all is well on host1: 2 hosts alive, 4 networks, 1 endpoint, 6 unhealthy containers "
-        "(a on h, b on h, c on h, d on h, e on h and 1 more), 1 stopped container (db on host2)",
-    ]
+        "(a on h, b on h, c on h, d on h, e on h and 1 more), 1 stopped container (db on host2)\n"
+    )
 
 
 def test_a_host_that_drains_is_well_and_says_how_to_end_it(daemon, meshctl):
