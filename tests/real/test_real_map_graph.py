@@ -168,6 +168,14 @@ def test_failing_calls_are_marked_with_words_and_dashes_until_they_end(shown):
     assert shown.text("title") == "✓ All is well"
 
 
+def test_a_scraper_has_one_line_to_a_project_until_it_is_picked(shown):
+    shown.open(applications(1))
+    lines = "#edges [data-key*=prometheus] .wire", "e.getAttribute('d')"
+    assert len(set(shown.each(*lines))) == 1
+    shown.window.click("#nodes [title*=prometheus]")
+    assert len(set(shown.each(*lines))) == 3
+
+
 def test_the_history_of_flows_is_bounded(shown):
     shown.open(applications(1))
     flows = "Array.from({length: 12000}, (_, port) => ({...said.traffic.flows[0], port}))"

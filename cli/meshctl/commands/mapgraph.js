@@ -89,7 +89,7 @@ function drawNode(node, emphasis) {
 function drawEdge(edge, {cells, lanes}, emphasis) {
   const {id, from, to, state, flows} = edge, far = from.group !== to.group, failure = FAILURES[state];
   const bundled = far && !failure && emphasis !== "related" && from.edges.filter(each => each.to.group === to.group).length > 2;
-  const hub = from.edges.length >= to.edges.length ? from : to;  // its lines share a lane
+  const hub = bundled || from.edges.length >= to.edges.length ? from : to;  // its lines share a lane
   const lane = far ? ensure(lanes, cells.get(hub.id), lanes.size) : 0;
   const {d, head, x, y, room} = route(cells.get(from.id), cells.get(to.id), lane, bundled);
   const ports = unique(flows.filter(flow => flow.state === state).map(flow => flow.port.replace("/tcp", "")));

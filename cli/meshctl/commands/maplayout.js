@@ -113,19 +113,19 @@ function route(from, to, lane, toCard) {
   if (sameCard && to.column === from.column + 1) {
     const tilt = Math.max(-2, Math.min(to.row - from.row, 2)) * 9, x = (x1 + x2) / 2;
     const y1 = from.y + NODE_PX / 2 + tilt, y2 = to.y + NODE_PX / 2 - tilt;
-    return {d: `M${x1} ${y1}C${x} ${y1} ${x} ${y2} ${x2} ${y2}`, head: arrow(y2), x, y: (y1 + y2) / 2, room: x2 - x1};
+    return {d: `M${x1} ${y1}C${x} ${y1} ${x} ${y2} ${x2} ${y2}`, head: arrow(y2), x, y: (y1 + y2) / 2, room: x2 - x1 - 14};
   }
-  const offset = (lane % LANES + 1.5) * LANE_PX, exit = x1 + 8, entry = x2 - 8;
-  const below = sameCard && from.row >= to.row, y1 = from.y + (sameCard ? NODE_PX - 10 : 10), y2 = to.y + (below ? NODE_PX - 10 : 10);
+  const offset = (lane % LANES + 1.5) * LANE_PX, exit = x1 + 2 + offset, entry = x2 - 8;
+  const below = sameCard && from.row > to.row, y1 = from.y + (sameCard && from.row < to.row ? NODE_PX - 10 : 10), y2 = to.y + (below ? NODE_PX - 10 : 10);
   const y = sameCard ? to.y + (NODE_PX + (below ? ROW_PX : -ROW_PX)) / 2 : to.card.y - offset;
   const points = [[x1, y1], [exit, y1]];
   if (from.card.shelf === to.card.shelf) points.push([exit, y]);
   else points.push([exit, from.card.y - offset], [GAP_PX - offset, from.card.y - offset], [GAP_PX - offset, y]);
   if (toCard) {
-    const x = to.card.x + to.card.width - 48 - lane % LANES * 64;
+    const x = to.card.x + to.card.width - 48 - lane % LANES * 72;
     return {d: rounded([...points, [x, y], [x, to.card.y + 4]]), head: `M${x} ${to.card.y + 10}l-4 -8h8z`, x, y: to.card.y + 18, room: Infinity};
   }
-  const x = entry + Math.sign(points.at(-1)[0] - entry) * Math.min(60, Math.abs(points.at(-1)[0] - entry) / 2);
+  const x = (points.at(-1)[0] + entry) / 2;
   return {d: rounded([...points, [entry, y], [entry, y2], [x2, y2]]), head: arrow(y2), x: Math.max(x, 50), y, room: Infinity};
 }
 

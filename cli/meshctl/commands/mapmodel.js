@@ -10,6 +10,7 @@ const EXTERNAL = {outside: "outside", unknown: "unused address", host: "hosts"};
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
 
 const flowHistory = new Map();  // least recently seen first
+const dayFormat = new Intl.DateTimeFormat("en-GB", {day: "numeric", month: "short"});
 const unique = items => [...new Set(items)];
 const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
@@ -29,7 +30,7 @@ function remember({flows, time}) {
 /** Format a time, with the date unless it is today. */
 function clock(seconds) {
   const date = new Date(seconds * 1000), today = date.toDateString() === new Date().toDateString();
-  return date.toLocaleString("en-GB", {hour: "2-digit", minute: "2-digit", ...today ? {} : {day: "numeric", month: "short"}}).replace(",", "");
+  return (today ? "" : `${dayFormat.format(date)} `) + date.toTimeString().slice(0, 5);
 }
 const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
 
@@ -109,6 +110,8 @@ class Graph {
     if (EXTERNAL[kind]) return null;
     if (kind === "compose") return this.node(this.group("project", project), name.slice(project.length + 1));
     if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
+    // Each `docker compose run` has a new name, so those that have ended share a node.
+    if (kind === "endpoint" && project) return this.index.get(`network ${network} ${name}`) ?? this.node(this.group("project", project), "one-off");
     return this.containerNode({name, network, host: hosts[0]});
   }
 
@@ -152,7 +155,8 @@ function health(node) {
   }
   if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
   if (service) return {level: "warn", status: "no backends", where: "service"};
-  return {level: "idle", status: parties.length ? "" : "removed", where: parties.length > 1 ? "several addresses" : parties.join()};
+  const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
+  return {level: "idle", status: parties.length ? "" : "removed", where: parties.length > 1 ? several : parties.join()};
 }
 
 const fullName = node => node.parties.size ? node.name : `${node.group.name}/${node.name}`;
