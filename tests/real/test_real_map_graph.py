@@ -124,16 +124,55 @@ def test_a_crash_on_an_open_page_is_announced_and_moves_nothing(shown):
     before = shown.boxes()
     scene.stop("wiki", "db")
     scene.run("added", web=1)
-    scene.run("blog", a=1, b=1, c=1, d=1)
+    scene.run("blog", cron=1)
     shown.refresh(scene)
     after = shown.boxes()
     assert {name: after[name] for name in before} == before
-    assert len({(box["x"], box["y"]) for box in after.values()}) == len(before) + 5
+    assert len({(box["x"], box["y"]) for box in after.values()}) == len(before) + 2
     assert shown.text("found").startswith("blog/app")
     assert shown.window.ask("document.activeElement.title").startswith("blog/app")
     assert "wiki/db: stopped · last ran on h2, until" in shown.text("alerts")
     shown.window.click("#alerts button")
     assert 0 < shown.boxes()["wiki/db"]["bottom"] < shown.window.ask("byId('picked').offsetTop")
+
+
+def test_a_full_card_grows_downwards(shown):
+    scene = applications(9)
+    shown.open(scene)
+    before = shown.boxes()
+    scene.run("blog", a=1, b=1)
+    shown.refresh(scene)
+    after = shown.boxes()
+    assert len(shown.each("#cards > *", "e.innerText")) == 10
+    assert after["blog/app"] == before["blog/app"]
+    assert all(after[name]["x"] == box["x"] for name, box in before.items())
+
+
+def test_problems_that_do_not_fit_the_header_are_a_click_away(shown):
+    scene = applications(9)
+    for project in ("blog", "chat", "git", "mail", "wiki"):
+        scene.stop(project, "db")
+    shown.open(scene)
+    shown.window.click("#all-alerts")
+    shown.window.click("#alerts > :last-child")
+    assert shown.text("found").startswith("wiki/db: stopped")
+
+
+def test_a_paused_container_a_ping_and_an_unused_address_do_not_look_healthy(shown):
+    scene = Scene()
+    scene.run("shop", db=1, app=1)
+    scene.endpoints[0]["readiness_reason"] = "its container is paused"
+    scene.call("shop/app", "shop/db")
+    scene.flows[0] |= {"port": "icmp", "trace_host": "h3"}
+    scene.call("shop/app", "unknown:10.1.9.9")
+    shown.open(scene)
+    assert "shop/app → shop/db icmp: sent" in shown.edges()
+    assert shown.text("alerts").splitlines() == [
+        "✕ shop/db: paused · h2",
+        "! shop/unused IP: still called · 10.1.9.9",
+    ]
+    shown.window.click("#alerts button")
+    assert "On h3: meshctl trace" in shown.text("picked")
 
 
 def test_a_node_returns_to_its_place_after_its_container_is_recreated(shown):
@@ -194,7 +233,7 @@ def test_the_page_says_what_it_could_not_see(shown):
     scene.parts["traffic"] |= {"cut": True, "warnings": ["h3 did not answer"]}
     shown.open(scene)
     assert re.search("is cut.*\nh3 did not answer", shown.text("graph-notes"))
-    assert "10 s of TCP" in shown.text("look-back")
+    assert "TCP 10 s" in shown.text("look-back")
     scene.parts["traffic"] = {"flows": [], "warnings": ["the daemon is too old"]}
     shown.open(scene)
     assert (len(shown.nodes()), shown.text("graph-notes")) == (5, "the daemon is too old")

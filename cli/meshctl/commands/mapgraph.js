@@ -67,7 +67,7 @@ function showGraphNotes(limits) {
   const {warnings, cut, look_back_s: back} = said.traffic;
   const notes = [...limits, cut && "The list of flows is cut, so some lines are missing", ...warnings, ...said.stopped?.warnings ?? []];
   fill(byId("graph-notes"), unique(notes.filter(Boolean)).map(note => el("li", {"data-key": note}, name(note))));
-  byId("look-back").textContent = back ? `Open connections, and the last ${back.tcp} s of TCP, ${back.datagrams} s of UDP and ICMP, ${back.denied} s of denials` : "";
+  byId("look-back").textContent = back ? `Looks back: TCP ${back.tcp} s, UDP ${back.datagrams} s, denials ${back.denied} s` : "";
 }
 
 function drawCard(card) {
@@ -114,6 +114,7 @@ function showAlerts() {
     el("button", {...pickable(id), class: level}, `${MARKS[level]} `, name(where ? `${text} · ${where}` : text)));
   if (alerts.length > ALERTS) items.push(el("span", {"data-key": "more"}, `and ${alerts.length - ALERTS} more`));
   fill(byId("alerts"), items);
+  byId("all-alerts").hidden = byId("alerts").firstChild?.offsetTop === byId("alerts").lastChild?.offsetTop;
   Object.assign(byId("host-problems"), {className: problems[0]?.level ?? "", textContent: problems.length || ""});
 }
 
@@ -139,13 +140,13 @@ function nodeDetails({running, stopped, services, group, status}) {
   const [target] = stopped.values(), neighbours = status === "stopped" ? group.nodes.flatMap(node => [...node.running.values()]) : [];
   const source = neighbours.find(each => each.networks.includes(target.network));
   const safe = source && [source, target].every(each => /^\w[\w.-]*$/.test(each.name));
-  return [...lines.map(name), ...safe ? [el("code", {}, `meshctl trace ${source.name} ${target.name}`)] : []];
+  return [...lines.map(name), ...safe ? [el("span", {}, `On ${source.host}: `, el("code", {}, `meshctl trace ${source.name} ${target.name}`))] : []];
 }
 
 function flowRow(flow, i) {
   const counts = ["open", "closed", "unanswered", "denied_packets"].filter(key => flow[key]).map(key => `${flow[key]} ${key.replace("denied_", "")}`);
-  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : `${FAILURES[flow.state]?.join(" ") ?? "ok"}: ${counts.join(", ")}`;
-  const commands = el("div", {}, el("code", {}, flow.trace));
+  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : `${FAILURES[flow.state]?.join(" ") ?? flow.state}: ${counts.join(", ")}`;
+  const commands = el("div", {}, flow.trace && flow.trace_host ? `On ${flow.trace_host}: ` : "", el("code", {}, flow.trace));
   if (flow.remedy && !flow.seen) commands.append(el("div", {}, "To allow it: ", el("code", {}, flow.remedy)));
   return row(i, name(flow.from.name), name(flow.to.name), name(flow.via ? `${flow.port} via ${flow.via}` : flow.port), state, commands);
 }

@@ -37,7 +37,7 @@ class Layout {
 
   get cards() { return this.shelves.flatMap(shelf => shelf.cards); }
 
-  /** Place the new nodes among `nodes`. If their card is full and cannot grow, the group gets a second card. */
+  /** Place the new nodes among `nodes`. A full card grows by a row, which shifts the shelves below it. */
   update(nodes, now) {
     const ids = new Set(nodes.map(node => node.id)), added = new Map();
     for (const [id, cell] of this.cells) {
@@ -50,10 +50,8 @@ class Layout {
     for (const [group, own] of added) {
       const layers = layersOf(own);
       own.sort((a, b) => (layers.get(a) ?? own.length) - (layers.get(b) ?? own.length) || byLevel(a, b) || byName(a, b));
-      own.forEach((node, i) => {
-        const card = this.cards.find(each => each.group === group.id && (this.freeCells(each).length || each.shelf === this.shelves.at(-1)));
-        this.place(node, card ?? this.addCard(group, own.length - i, [...layers.values()]), layers.get(node));
-      });
+      const card = this.cards.find(each => each.group === group.id) ?? this.addCard(group, own.length, [...layers.values()]);
+      for (const node of own) this.place(node, card, layers.get(node));
     }
     this.measure();
   }

@@ -3,9 +3,11 @@ const RECENT_S = 24 * 3600;  // a container that stopped earlier no longer count
 const HISTORY_MAX = 10000;  // flows that a live page remembers
 const STOP_CODES = [0, 137, 143];  // the exit codes after `docker stop`
 const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
-const STATES = ["denied", "unanswered", "audit", "ok", "backend", "past"];  // of edges, worst first
+const STATES = ["denied", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
 const FAILURES = {denied: ["✕", "denied"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
-const EXTERNAL = {outside: "outside", unknown: "unused address", host: "hosts"};  // node titles, by the party's kind
+const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
+// A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
+const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " yet": "starting"};
 // The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
 
@@ -33,6 +35,11 @@ function clock(seconds) {
   return (today ? "" : `${dayFormat.format(date)} `) + date.toTimeString().slice(0, 5);
 }
 const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
+
+function conditionOf({why, readiness_reason: reason}) {
+  if (why) return "stale";
+  return reason && (Object.entries(CONDITIONS).find(([words]) => reason.includes(words))?.[1] ?? "unhealthy");
+}
 
 /** Groups (projects, namespaces and networks), their nodes (containers with their replicas), and the edges between nodes. */
 class Graph {
@@ -83,6 +90,7 @@ class Graph {
     container.ips.push(...endpoint.ips ?? []);
     container.networks.push(network);
     container.problem ||= container.hostFailed ? "its host has failed" : endpoint.why || endpoint.readiness_reason;
+    container.condition ||= conditionOf(endpoint);
     node.group.active = true;
     this.index.set(endpoint.id, node);
   }
@@ -121,7 +129,9 @@ class Graph {
     const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
     const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind], i ? "callee" : "caller"));
     parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));
-    this.link(...ends, flow.state).flows.push(flow);
+    const state = flow.state === "ok" && !flow.port.endsWith("/tcp") ? "sent" : flow.state;  // only TCP shows an answer
+    ends[1].unused ||= flow.to.kind === "unknown" && state !== "past";
+    this.link(...ends, state).flows.push({...flow, state});
   }
 
   link(from, to, state) {
@@ -140,7 +150,7 @@ function health(node) {
   const list = words => words.length > 3 ? `${words.length} hosts` : words.sort(alphabet.compare).join(", ");
   if (running.length) {
     const ready = running.filter(each => !each.problem).length, total = running.length + missing.length;
-    let status = total > 1 ? `${ready} of ${total} ready` : ready ? "ready" : "not ready";
+    let status = total > 1 ? `${ready} of ${total} ready` : running[0].condition || "ready";
     const failed = running.filter(each => each.hostFailed);
     if (failed.length === total) status = "state unknown";  // containers outlive their host's daemon
     const hosts = list(unique((failed.length ? failed : running).map(each => cluster.short(each.host))));
@@ -156,10 +166,12 @@ function health(node) {
   if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
   if (service) return {level: "warn", status: "no backends", where: "service"};
   const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
-  return {level: "idle", status: parties.length ? "" : "removed", where: parties.length > 1 ? several : parties.join()};
+  const where = parties.length > 1 ? several : parties.join();
+  if (node.unused) return {level: "warn", status: "still called", where};
+  return {level: "idle", status: parties.length ? "" : "removed", where};
 }
 
-const fullName = node => node.parties.size ? node.name : `${node.group.name}/${node.name}`;
+const fullName = node => node.parties.size && !node.unused ? node.name : `${node.group.name}/${node.name}`;
 
 /** List the broken nodes, worst and latest first, and then the failing calls. Denying a stranger is no problem. */
 function graphProblems({nodes, edges}) {
