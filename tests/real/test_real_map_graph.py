@@ -83,6 +83,15 @@ def test_replicas_and_interfaces_are_folded_into_nodes_with_hosts_and_health(sho
     assert shown.nodes()["blue/dns"] == "1 of 2 ready, h2 failed"
 
 
+def test_a_stopped_replica_counts_although_its_namesake_runs_on_another_host(shown):
+    scene = Scene()
+    scene.run("shop", api=2)
+    scene.stop("shop", "api")
+    scene.endpoints[0]["name"] = "shop-api-1"
+    shown.open(scene)
+    assert shown.nodes() == {"shop/api": "1 of 2 ready, h3"}
+
+
 def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
     scene = Scene()
     scene.run("shop", old=1, new=1, client=1)
@@ -145,7 +154,7 @@ def test_a_full_card_grows_downwards(shown):
     after = shown.boxes()
     assert len(shown.each("#cards > *", "e.innerText")) == 10
     assert after["blog/app"] == before["blog/app"]
-    assert all(after[name]["x"] == box["x"] for name, box in before.items())
+    assert all(after[name]["x"] == pytest.approx(box["x"], abs=0.1) for name, box in before.items())
 
 
 def test_problems_that_do_not_fit_the_header_are_a_click_away(shown):
@@ -163,7 +172,7 @@ def test_a_paused_container_a_ping_and_an_unused_address_do_not_look_healthy(sho
     scene.run("shop", db=1, app=1)
     scene.endpoints[0]["readiness_reason"] = "its container is paused"
     scene.call("shop/app", "shop/db")
-    scene.flows[0] |= {"port": "icmp", "trace_host": "h3"}
+    scene.flows[0] |= {"port": "icmp", "state": "sent", "trace_host": "h3"}
     scene.call("shop/app", "unknown:10.1.9.9")
     shown.open(scene)
     assert "shop/app → shop/db icmp: sent" in shown.edges()

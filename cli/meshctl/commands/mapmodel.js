@@ -97,8 +97,8 @@ class Graph {
 
   addStopped(container) {
     const node = this.containerNode(container);
-    const replaced = [...node.running.values()].some(each => each.name === container.name);
-    if (!replaced) node.stopped.set(`${container.host} ${container.name}`, container);
+    const key = `${container.host} ${container.name}`;  // replicas on different hosts may share a name
+    if (!node.running.has(key)) node.stopped.set(key, container);
   }
 
   /** A service shares the node of its backends if they have only one, or else gets its own. */
@@ -129,9 +129,8 @@ class Graph {
     const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
     const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind], i ? "callee" : "caller"));
     parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));
-    const state = flow.state === "ok" && !flow.port.endsWith("/tcp") ? "sent" : flow.state;  // only TCP shows an answer
-    ends[1].unused ||= flow.to.kind === "unknown" && state !== "past";
-    this.link(...ends, state).flows.push({...flow, state});
+    ends[1].unused ||= flow.to.kind === "unknown" && flow.state !== "past";
+    this.link(...ends, flow.state).flows.push(flow);
   }
 
   link(from, to, state) {
