@@ -31,6 +31,7 @@ class Column(NamedTuple):
     value: str | Callable[[Record], object]
     wide: bool = False  # whether the column is shown only with -o wide
     cut: bool = False  # whether the cells may be shortened if the table is wider than the terminal
+    by_word: bool = False  # whether --filter also matches whole words of a cell, such as db in wiki/db
 
     def of(self, record: Record) -> object:
         """Return this column's unformatted value for a record."""
@@ -230,6 +231,8 @@ def _matches(column: Column, cell: object, value: str) -> bool:
         return switches.WORDS.get(value.lower()) is cell
     if value in parts or (column.head in ("STATE", "DRIVER") and value.lower() in parts):
         return True
+    if column.by_word:
+        return any(re.search(rf"(^|[ /]){re.escape(value)}($|[ /])", part) for part in parts)
     try:
         return column.head in IN_PART and any(re.search(value, part) for part in parts)
     except re.error:

@@ -1,5 +1,6 @@
 """``meshctl flows``: who talks to whom in the cluster."""
 
+import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +21,7 @@ from meshctl.table import first_few, moment
 
 FAILING = ("denied", "unanswered", "audit")
 ANSWER_S = 60.0  # the daemon may wait for a silent host twice
+NOTE_LINES = 10  # for the time, the headings and the notes, some of which wrap
 FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
 
 
@@ -35,9 +37,11 @@ def _name(party: Record) -> str:
 
 FLOWS = Listing(
     Column("NETWORK", "network"),
-    Column("FROM", lambda flow: _name(flow["from"])),
-    Column("TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else "")),
-    Column("PORT", "port"),
+    Column("FROM", lambda flow: _name(flow["from"]), by_word=True),
+    Column(
+        "TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else ""), by_word=True
+    ),
+    Column("PORT", "port", by_word=True),
     Column("OPEN", "open"),
     Column("CLOSED", "closed"),
     Column("FAILED", "unanswered"),
@@ -82,6 +86,12 @@ def flows(
         if invocation.output != "json" and choice.write is None:
             on_terminal = terminal.width() > 0
             write(f"{CLEAR if on_terminal else ''}{moment(found['time'], local=on_terminal)}\n")
+            if on_terminal:  # the failing flows come first, and must not scroll off the screen
+                room = max(1, shutil.get_terminal_size().lines - NOTE_LINES - 2 * len(found["warnings"]))
+                shown = choice.select(found["flows"])
+                found["flows"] = shown[:room]
+                if shown[room:]:
+                    found["warnings"].append(f"only {room} of {len(shown)} flows fit on the screen")
         _show(invocation, choice, found, expand)
         found = _next_update(fetch)
     _show(invocation, choice, found, expand)

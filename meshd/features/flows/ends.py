@@ -96,7 +96,8 @@ class Ends:
                 self._published_backends |= self._backends[id_]
         # Hosts at different sites may have the same address, and then it means this host.
         for id_, host in sorted(self.hosts.items(), key=lambda each: each[0] == self.me):
-            self._host_at |= dict.fromkeys((host.vtep, *host.addresses, *host.nic_addresses), id_)
+            addresses = {host.vtep, *host.addresses, *host.nic_addresses}
+            self._host_at |= dict.fromkeys(addresses - self._lan_addresses, id_)
         for id_, network in self.networks.items():
             for subnet in network.subnets if network.driver in BRIDGED_DRIVERS else ():
                 prefix = ip_network(subnet.cidr)
@@ -202,6 +203,7 @@ class Ends:
         project = projects.pop() if len(projects) == 1 else service.owner.partition("/")[0]
         hosts = tuple(sorted({host for each in backends for host in each.party.hosts}))
         party = Party("service", service.name, self.network_names[service.network], project, hosts)
-        own = frozenset([service.name, service.owner.lower(), *map(text_ip, service.ips)])
+        full_name = f"{party.network}/{service.name}".lower()
+        own = frozenset([service.name, full_name, service.owner.lower(), *map(text_ip, service.ips)])
         # A service's address is the source of a connection only if a backend has called itself.
         return End(party, own.union(*(each.names for each in backends)), service.name, tracked=True)

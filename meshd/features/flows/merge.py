@@ -122,20 +122,17 @@ def _excess(seen: int, explained: int) -> int:
 
 
 def _with_denials_at_callers(rows: list[Row], expand: bool) -> Iterator[FlowTotal]:
-    """Move a backend's denials to the service or published port that the caller has called."""
-    calls = {
-        (_identity(flow.source, expand), flow.destination.called(flow.port)): flow
-        for flow in (row.flow for row in rows)
-        if flow.connections
-    }
-    for row in rows:
-        flow = row.flow
-        if not flow.connections:
-            direct, caller = flow.destination.called(flow.port), _identity(flow.source, expand)
-            keys = ((caller, called) for called in (direct, *sorted(row.reached_as)))
-            call = next((calls[key] for key in keys if key in calls), flow)
-            if call.via or call.destination.kind != flow.destination.kind:
-                flow = replace(
-                    flow, network=call.network, destination=call.destination, port=call.port, via=call.via
-                )
+    """Move a backend's denials to each service or published port by which the caller has called it."""
+    calls: dict[tuple[Party, Called], list[FlowTotal]] = defaultdict(list)
+    for flow in (row.flow for row in rows if row.flow.connections):
+        calls[_identity(flow.source, expand), flow.destination.called(flow.port)].append(flow)
         yield flow
+    for row in (row for row in rows if not row.flow.connections):
+        denial, caller = row.flow, _identity(row.flow.source, expand)
+        ways = sorted(row.reached_as | {denial.destination.called(denial.port)})
+        for call in [each for way in ways for each in calls.get((caller, way), ())] or [denial]:
+            callee = (
+                denial.destination if call.destination.kind == denial.destination.kind else call.destination
+            )
+            yield replace(denial, network=call.network, destination=callee, port=call.port, via=call.via)
+            denial = replace(denial, denied_packets=0)  # they count only once

@@ -138,7 +138,12 @@ class _Reporter:
                 continue
             own = self._ends.of(self._devices[calls.device])
             peer, port, via = self._peer(own.id, calls)
-            if (peer.tracked and not calls.outgoing) or not self._question.wants(own, peer):
+            # A filter for this host must select the calls that it masquerades, or they would pass as its own.
+            callers = (
+                [own, self._ends.of(self._ends.me)] if calls.outgoing and _is_indirect(peer, via) else [own]
+            )
+            is_wanted = any(self._question.wants(each, peer) for each in callers)
+            if (peer.tracked and not calls.outgoing) or not is_wanted:
                 continue
             if not calls.outgoing and (peer.party.kind == "unknown" or peer.party.stopped):
                 counts["open"] = 0  # the caller has ended without closing them
@@ -172,7 +177,7 @@ class _Reporter:
             "unanswered" if counts["unanswered"] else "ok" if protocol == "tcp" else "sent",
             counts["open"], counts["closed"], counts["unanswered"],
         )  # fmt: skip
-        indirect = bool(via) or peer.party.kind == "host"
+        indirect = _is_indirect(peer, via)
         if calls.outgoing:
             target = text_ip(calls.peer) if indirect else peer.argument
             flow = _with_trace(flow, own, target, protocol, calls.port)
@@ -184,17 +189,17 @@ class _Reporter:
     def _denied(self, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Iterator[Row]:
         ends = self._ends
         for flow, shown in denials:
-            if flow.network not in ends.networks:
+            if flow.group or flow.network not in ends.networks:
                 continue
             caller, callee = (self._recorded(flow.network, each) for each in (flow.source, flow.destination))
-            callee = ends.at(flow.network, flow.group) if flow.group else callee
             if not self._question.wants(caller, callee):
                 continue
             total = FlowTotal(
                 shown.network, caller.party, callee.party, shown.port,
                 state="audit" if flow.audit else "denied", denied_packets=shown.packets, remedy=shown.remedy,
             )  # fmt: skip
-            total = _with_trace(total, caller, callee.argument, flow.protocol, flow.port)
+            target = callee.argument or (text_ip(flow.destination.ip) if flow.destination.ip else "")
+            total = _with_trace(total, caller, target, flow.protocol, flow.port)
             if callee.id in ends.endpoints:
                 yield Row(total, reached_as=frozenset(ends.reached_as(callee.id, flow.protocol, flow.port)))
             else:
@@ -209,6 +214,11 @@ class _Reporter:
             return self._ends.of(self._ends.me) if end.role is Role.HOST else _OTHERS
         party = Party("endpoint", end.name, self._ends.network_names[network])
         return container_end(party, compose.origin(end.labels), (), expand=self._question.expand)
+
+
+def _is_indirect(peer: End, via: str) -> bool:
+    """Return whether NAT may make the two ends of a connection see different addresses."""
+    return bool(via) or peer.party.kind == "host"
 
 
 def _with_trace(flow: FlowTotal, caller: End, target: str, protocol: str, port: int) -> FlowTotal:

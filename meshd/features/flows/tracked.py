@@ -68,7 +68,7 @@ class Reading:
         leaves the network, so that the host may redirect it, and otherwise b"".
         """
         began = time.monotonic()
-        attempts = {way: self._entries("brief", way) for way in (IN, OUT)}
+        attempts = {way: self._entries(f"brief_{way}") for way in (IN, OUT)}
         outcomes = {way: dict(self._answered(way, attempts[way])) for way in (IN, OUT)}
         for way, waiting in attempts.items():
             if waiting:
@@ -90,8 +90,8 @@ class Reading:
     def _answered(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
         """Yield all flows except TCP connection attempts, and remove them from ``attempts``."""
         # Connections move from ``open`` to ``closed``, so this order misses none.
-        opened, closed = self._entries("open", way), self._entries("closed", way)
-        half_closed = self._entries("half", IN) | self._entries("half", OUT)
+        opened, closed = self._entries(f"open_{way}"), self._entries(f"closed_{way}")
+        half_closed = self._entries(f"half_{IN}") | self._entries(f"half_{OUT}")
         yield from ((entry, "closed") for entry in closed)
         for entry, left_s in opened.items():
             timeout_s = IDLE_S if left_s > HALF_CLOSED_S else HALF_CLOSED_S if left_s > LINGER_S else LINGER_S
@@ -100,7 +100,7 @@ class Reading:
                     yield entry, "open"
             elif timeout_s - max(left_s, half_closed.get(entry, 0)) <= LOOK_BACK.tcp:
                 yield entry, "closed"
-        for entry, left_s in (self._entries("flows", way) | self._entries("others", way)).items():
+        for entry, left_s in (self._entries(f"flows_{way}") | self._entries(f"others_{way}")).items():
             if FLOW_S - left_s <= LOOK_BACK.datagrams:
                 yield entry, "open"
         for entry in [*attempts]:
@@ -112,22 +112,23 @@ class Reading:
     def _after_handshake(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
         """Yield the attempts that still have no answer. One that ended with a reset is in both sets."""
         began = time.monotonic()
-        waiting, closed = self._entries("brief", way), self._entries("closed", way)
+        waiting, closed = self._entries(f"brief_{way}"), self._entries(f"closed_{way}")
+        closed |= self._entries("reused")  # a new connection between the same ports moves the entry here
         if len(closed) <= ENTRIES_MAX:
             took_s = time.monotonic() - began  # an entry may have expired between the two dumps
             for entry in attempts:
                 if waiting.get(entry, 0) > took_s and entry not in closed:
                     yield entry, "unanswered"
 
-    def _entries(self, kind: str, way: str) -> dict[_Entry, float]:
+    def _entries(self, name: str) -> dict[_Entry, float]:
         """Return the entries of a set in both IP versions, with the seconds until they expire."""
         found: dict[_Entry, float] = {}
-        implied = IPPROTO_UDP if kind == "flows" else IPPROTO_TCP
+        implied = IPPROTO_UDP if name.startswith("flows") else IPPROTO_TCP
         for version, size in ((4, 4), (6, 16)):
             # The key's field for the protocol has no bytes in the sets of a single protocol.
-            field = "1s3x" if kind in ("brief", "others") else "0s"
+            field = "1s3x" if name.startswith(("brief", "others")) else "0s"
             layout = struct.Struct(f">{IFNAME_BYTES}s{size}s{field}H2xH2x")
-            for key, left_s in self._dump(f"{kind}_{way}{version}"):
+            for key, left_s in self._dump(f"{name}{version}"):
                 device, peer, protocol, own_port, peer_port = layout.unpack(key)
                 found[device, peer, protocol[0] if protocol else implied, own_port, peer_port] = left_s
         return found

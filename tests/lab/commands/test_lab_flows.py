@@ -118,16 +118,18 @@ def test_a_denied_call_is_one_flow_until_its_remedy_is_run(lab2, site, overlay, 
     web, app = site.backend(two, overlay, "--name", "w"), attach(one, overlay, "--name", "app")
     address = site.create(overlay)["ips"][0]
     one.json("policy", "isolate", overlay, "--select", "app=web", *["--audit"] * audit)
-    ask(app.ns, address, 80, seconds=5 if audit else SILENCE_S)
+    for way in ((address, 80), (web.v4, 8000)):
+        ask(app.ns, *way, seconds=5 if audit else SILENCE_S)
     ask(app.ns, web.v4, 8000, "udp", seconds=SILENCE_S)
     flows = one.get("flows")["flows"]
     counted, state = ("closed", "audit") if audit else ("unanswered", "denied")
     assert [*map(summary, flows)] == [
+        f"app > w 8000/tcp {counted}=1 {state}",
         f"app > w 8000/udp open=1 {state}",
         f"app > web 80/tcp {counted}=1 {state}",
     ]
+    assert flows[1]["denied_packets"]
     for flow in flows:
-        assert flow["denied_packets"]
         one.json(*flow["remedy"].split()[1:])
     assert state not in {each["state"] for each in one.get("flows")["flows"]}
 
@@ -155,6 +157,7 @@ def test_calls_to_published_ports_count_once(lab2, site, overlay, new_network, a
             hold(2, caller.ns, wires.address(host.number, 4), port)
             expected.add(f"{caller.name} > {callee} open=2")
     assert listed(one) == expected
+    assert "host1 > w 8000/tcp open=7" in listed(one, endpoint="host1")
 
 
 @pytest.mark.long

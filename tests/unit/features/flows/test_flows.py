@@ -155,6 +155,13 @@ async def test_the_sets_and_the_age_of_a_connection_give_its_state(site, sets, e
     assert counts == ([{expected: 1}] if expected else [])
 
 
+async def test_an_attempt_whose_ports_have_just_connected_again_is_no_failure(site, sets):
+    for name in ("brief_out4", "closed_out4"):
+        sets.put(name, site.app, site.db.ip, 40_000, 5432)
+    sets["reused4"] = sets.pop("closed_out4")
+    assert (await flows_on(site.third)).flows == []
+
+
 async def test_a_handshake_that_is_under_way_is_no_failure(site, sets, monkeypatch):
     sets.put("brief_out4", site.app, site.db.ip, 40_000, 5432, left_s=10)
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: seconds and sets["brief_out4"].clear())

@@ -1,6 +1,7 @@
 """`meshctl flows`: the table and its notes."""
 
 import json
+import sys
 
 import msgspec
 import pytest
@@ -49,3 +50,20 @@ def test_json_honours_the_filter_and_keeps_the_warnings(meshctl):
         ["web"],
         ["host3 is missing"],
     )
+
+
+@pytest.mark.parametrize(
+    ("wanted", "ports"),
+    [("to=db", "5432/tcp"), ("to=wiki/db", "5432/tcp"), ("port=80", "80/tcp"), ("port=8", "")],
+)
+def test_a_filter_matches_whole_words(meshctl, wanted, ports):
+    assert meshctl("flows", "--filter", wanted, "--format", "{{.Port}}").stdout.strip() == ports
+
+
+def test_following_keeps_the_failing_flows_on_a_short_screen(meshctl, monkeypatch):
+    monkeypatch.setattr("meshctl.terminal.width", lambda: 80)
+    monkeypatch.setenv("LINES", "13")
+    monkeypatch.setattr("meshctl.commands.flows._next_update", lambda _: sys.exit())
+    result = meshctl("flows", "--follow")
+    assert result.stdout.splitlines()[-1].endswith("unanswered")
+    assert "only 1 of 2 flows" in result.stderr
