@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
+from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.rulings import Flow, Ruling
 from meshd.core.state.store import Change
 from meshd.features.apply.section import Run, Section
@@ -219,7 +220,8 @@ class PolicyFeature(Feature):
         tables = enforcer.tables
         table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
-        tables.restore, tracker = copy.starting, Tracker(cluster.reconciler, tables, copy)
+        tracker = Tracker(cluster.reconciler, tables, copy, partial(_pod_ports, cluster))
+        tables.restore = copy.starting
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
         }
@@ -286,6 +288,11 @@ class PolicyFeature(Feature):
             ],
             queries=[replies.QUERY.answered_by(rules.answer)],
         )
+
+
+def _pod_ports(tables: Tables) -> set[str]:
+    networks = (id_ for id_, network in tables.networks.items() if is_kubernetes(network))
+    return {names.veth(id_) for network in networks for id_ in tables.endpoints.at(network, tables.me)}
 
 
 def _publish(tables: Tables, events: EventBus, change: Change) -> None:

@@ -2,11 +2,12 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 import structlog
 import trio
 
+from meshd.core.plan import names
 from meshd.core.plan.elements import IFNAME_BYTES, Element, Usage, key_fields
 from meshd.errors import KernelError
 from meshd.features.policy.enforce import connections
@@ -26,6 +27,9 @@ LISTEN_S = 5.0
 DUMP_S = 60.0
 DUMP_SHARE = 0.02  # dumps take at most this share of the time, however large the sets are
 PRUNE_S = 600.0  # how often the entries of deleted bridge ports are deleted
+# A call to a Kubernetes Service stays half-closed in the sets, because its replies come from another address.
+# For pods that are not isolated, such entries are deleted as soon as conntrack would delete its own.
+POD_HALF_CLOSED_S = 120
 CROWDED = LASTING_MAX // 2  # a set with more entries is cut back, at the expense of its largest users
 _ENTRY_BYTES = 50  # the least that an entry takes in a dump
 
@@ -36,10 +40,17 @@ _PORT_HISTORY = ("unsure", "legacy")
 class Tracker:
     """The daemon's part in connection tracking. The rules work without it while it is down."""
 
-    def __init__(self, reconciler: Reconciler, tables: PolicyTables, copy: Connections) -> None:
+    def __init__(
+        self,
+        reconciler: Reconciler,
+        tables: PolicyTables,
+        copy: Connections,
+        pod_ports: Callable[[], set[str]],
+    ) -> None:
         self._reconciler = reconciler
         self._tables = tables
         self._copy = copy
+        self._pod_ports = pod_ports  # returns the bridge ports on Kubernetes networks
         self._released: set[bytes] = set()
         self._wake = trio.Event()
         self._dump_at = 0.0
@@ -86,7 +97,10 @@ class Tracker:
         crowded = any(sum(map(len, chunks)) > CROWDED * _ENTRY_BYTES for chunks in dump.values())
         if crowded or now >= self._prune_at:
             self._prune_at = now + PRUNE_S
-            await self._delete(await trio.to_thread.run_sync(self._unwanted, dump, abandon_on_cancel=True))
+            pods = self._pod_ports() - {names.veth(id_) for id_ in self._tables.ports}
+            await self._delete(
+                await trio.to_thread.run_sync(self._unwanted, dump, pods, abandon_on_cancel=True)
+            )
 
     def _flows_of(self, ends: set[bytes]) -> list[Element]:
         """Return the entries with one of these packed addresses or names of bridge ports."""
@@ -94,9 +108,10 @@ class Tracker:
         likely = {name: [c for c in chunks if any(end in c for end in ends)] for name, chunks in dump.items()}
         return [each for each, _ in connections.entries(likely) if ends & {*key_fields(each, SETS)[:2]}]
 
-    def _unwanted(self, dump: Mapping[str, list[bytes]]) -> list[Element]:
+    def _unwanted(self, dump: Mapping[str, list[bytes]], pods: set[str]) -> list[Element]:
         more = self._copy.dump([*HALF_CLOSED, *ROLE_SETS, *_PORT_HISTORY])
-        return [*unwanted(dict(connections.entries({**dump, **more})), connections.bridge_ports().values())]
+        entries = dict(connections.entries({**dump, **more}))
+        return [*unwanted(entries, connections.bridge_ports().values(), pods=pods)]
 
     async def _delete(self, entries: list[Element]) -> None:
         if entries:
@@ -104,7 +119,7 @@ class Tracker:
 
 
 def unwanted(
-    entries: Mapping[Element, Usage], ports: Iterable[str], most: int = CROWDED
+    entries: Mapping[Element, Usage], ports: Iterable[str], most: int = CROWDED, pods: Container[str] = ()
 ) -> Iterator[Element]:
     """Yield the entries of deleted bridge ports, and those that must go to leave ``most`` in each set.
 
@@ -114,12 +129,14 @@ def unwanted(
     existing = {*ports}
     by_set: dict[str, dict[str, list[Element]]] = defaultdict(lambda: defaultdict(list))
     for entry, usage in entries.items():
-        if port_of(entry) not in existing:
+        port = port_of(entry)
+        is_idle = IDLE_S - usage.expires_s > (POD_HALF_CLOSED_S if port in pods else HALF_CLOSED_S)
+        if port not in existing:
             yield entry
-        elif usage.expires_s < IDLE_S - HALF_CLOSED_S and (halves := _half_closed_elements(entry, entries)):
+        elif is_idle and (halves := _half_closed_elements(entry, entries)):
             yield from (entry, *halves)
         elif entry.set in LASTING and not is_lingering(entry, usage):
-            by_set[entry.set][port_of(entry)].append(entry)
+            by_set[entry.set][port].append(entry)
     for by_port in by_set.values():
         share = _fair_limit([*map(len, by_port.values())], most)
         for own in (each for each in by_port.values() if len(each) > share):

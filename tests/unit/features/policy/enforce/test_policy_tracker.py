@@ -49,3 +49,11 @@ def test_a_half_closed_connection_goes_after_a_long_silence():
 def test_ended_connections_of_reused_ports_do_not_crowd_a_set():
     ended = dict.fromkeys(connections("open_in4", 2, 9, 20), Usage(0, 5))
     assert [*unwanted(ended | connections("open_in4", 3, 9, 10), [port(2), port(3)], most=10)] == []
+
+
+def test_the_half_closed_connections_of_pods_go_within_minutes():
+    (ended, recent, idle), (other,) = connections("open_out4", 3, 9, 3), connections("open_out4", 2, 9, 1)
+    entries = dict.fromkeys((ended, idle, other), Usage(0, IDLE_S - 300)) | {recent: Usage(0, IDLE_S - 60)}
+    entries |= {each._replace(set="half_out4"): entries[each] for each in (ended, recent, other)}
+    gone = unwanted(entries, [port(2), port(3)], pods={port(3)})
+    assert {*gone} == {ended, ended._replace(set="half_out4")}
