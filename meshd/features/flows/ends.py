@@ -113,15 +113,16 @@ class Ends:
         yield from map(self._describe, (*self._host_names, *self._services, *self.endpoints))
 
     def is_on(self, network: NetworkId, ip: bytes) -> bool:
-        """Return whether an endpoint or a service of a network has the address."""
-        return (network, ip) in self._holders
+        """Return whether an address is in one of a network's subnets, and is not the gateway."""
+        subnets = () if ip in self._host_at else self._subnets.get(network, ())
+        return any(len(ip) == len(first) and first <= ip <= last for first, last in subnets)
 
     def at(self, network: NetworkId, ip: bytes) -> End:
         """Describe an address, as seen from a network."""
         if id_ := self._holders.get((network, ip)) or self._host_at.get(ip):
             return self.of(id_)
         text, shown = text_ip(ip), self.network_names[network]
-        if any(len(ip) == len(first) and first <= ip <= last for first, last in self._subnets[network]):
+        if self.is_on(network, ip):
             return self._stopped.get((shown, text)) or End(
                 Party("unknown", text, shown), frozenset([text]), text
             )

@@ -69,14 +69,15 @@ class Reading:
         """
         began = time.monotonic()
         attempts = {way: self._entries(f"brief_{way}") for way in (IN, OUT)}
-        outcomes = {way: dict(self._answered(way, attempts[way])) for way in (IN, OUT)}
+        half_closed = self._entries(f"half_{IN}") | self._entries(f"half_{OUT}")
+        outcomes = {way: dict(self._answered(way, attempts[way], half_closed)) for way in (IN, OUT)}
         for way, waiting in attempts.items():
             if waiting:
                 youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
                 time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
                 outcomes[way].update(self._after_handshake(way, waiting))
         totals: dict[Calls, Counts] = defaultdict(NO_CONNECTIONS.copy)
-        for calls, outcome in _take_redirected(outcomes[OUT], routed_from):
+        for calls, outcome in _take_routed(outcomes[OUT], routed_from):
             totals[calls][outcome] += 1
         for way, entries in outcomes.items():
             counts = Counter(
@@ -84,14 +85,15 @@ class Reading:
                 for (device, peer, protocol, own_port, peer_port), outcome in entries.items()
             )
             for (device, peer, protocol, port, outcome), count in counts.items():
-                totals[Calls(device, way == OUT, peer, protocol, port)][outcome] = count
+                totals[Calls(device, way == OUT, peer, protocol, port)][outcome] += count
         return totals
 
-    def _answered(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
+    def _answered(
+        self, way: str, attempts: dict[_Entry, float], half_closed: dict[_Entry, float]
+    ) -> Iterator[tuple[_Entry, Outcome]]:
         """Yield all flows except TCP connection attempts, and remove them from ``attempts``."""
         # Connections move from ``open`` to ``closed``, so this order misses none.
         opened, closed = self._entries(f"open_{way}"), self._entries(f"closed_{way}")
-        half_closed = self._entries(f"half_{IN}") | self._entries(f"half_{OUT}")
         yield from ((entry, "closed") for entry in closed)
         for entry, left_s in opened.items():
             timeout_s = IDLE_S if left_s > HALF_CLOSED_S else HALF_CLOSED_S if left_s > LINGER_S else LINGER_S
@@ -156,19 +158,31 @@ class Reading:
         yield from found.items()
 
 
-def _take_redirected(
+def _take_routed(
     outgoing: dict[_Entry, Outcome], routed_from: Callable[[bytes, bytes], bytes]
 ) -> Iterator[tuple[Calls, Outcome]]:
-    """Remove the connections that this host's DNAT has redirected from ``outgoing``, and yield them."""
+    """Remove the connections that this host routes from ``outgoing``, and yield them as conntrack sees them.
+
+    After DNAT, as for a Kubernetes Service, the sets may have two entries, or one that misses the replies.
+    """
     called = {entry[:2] for entry in outgoing}
     devices = {(source, peer): device for device, peer in called if (source := routed_from(device, peer))}
     if not devices:
         return
     with contextlib.closing(Conntrack()) as conntrack:
-        for nat, own_port in conntrack.redirected_between(devices.keys()):
-            device, backend = devices[nat.src, nat.dst], (nat.reply_src, nat.from_port)
-            if outcome := outgoing.pop((device, nat.dst, nat.protocol, own_port, nat.dport), None):
-                # With br_netfilter, the connection has a second entry, and only that one sees the replies.
-                outcome = outgoing.pop((device, backend[0], nat.protocol, own_port, backend[1]), outcome)
-                keeps_source = nat.reply_dst == nat.src
-                yield Calls(device, True, nat.dst, nat.protocol, nat.dport, backend, keeps_source), outcome
+        for nat, own_port, is_established in conntrack.between(devices.keys()):
+            calls = Calls(device := devices[nat.src, nat.dst], True, nat.dst, nat.protocol, nat.dport)
+            outcome = outgoing.pop((device, nat.dst, nat.protocol, own_port, nat.dport), None)
+            if nat.is_redirected:
+                calls = calls._replace(
+                    backend=(nat.reply_src, nat.from_port), keeps_source=nat.reply_dst == nat.src
+                )
+                if outcome:
+                    outgoing.pop((device, nat.reply_src, nat.protocol, own_port, nat.from_port), None)
+            if is_established:
+                yield calls, "open"
+            elif outcome:
+                yield calls, "closed" if outcome == "open" and nat.protocol == IPPROTO_TCP else outcome
+    routed = {(device, peer, IPPROTO_TCP) for (_, peer), device in devices.items()}
+    for entry in [each for each, outcome in outgoing.items() if outcome == "open" and each[:3] in routed]:
+        del outgoing[entry]  # conntrack has seen its end

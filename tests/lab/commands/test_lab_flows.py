@@ -15,7 +15,7 @@ from meshd.features.flows.report import OUTSIDERS_MAX
 from meshd.features.flows.tracked import ENTRIES_MAX
 from tests.lab.labtools import released_package
 from tests.support.lab_services import PUBLISHED, SPREAD_S, set_br_netfilter, site_in
-from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, resolves
+from tests.support.sockets import SILENCE_S, Server, ask, both_ends, connect, exchange, listen, resolves
 
 COUNTS = ("open", "closed", "unanswered")
 br_netfilter = pytest.mark.parametrize("netfilter", [True, False], ids=["br_netfilter", "plain"])
@@ -162,11 +162,16 @@ def test_calls_to_published_ports_count_once(lab2, site, overlay, new_network, a
 
 @pytest.mark.long
 @pytest.mark.guest
-def test_a_call_that_another_program_redirects_names_its_backend(lab2, site, overlay, attach, stack, hold):
+@pytest.mark.parametrize("flags", [[], ["--kubernetes"]], ids=["overlay", "kubernetes"])
+def test_a_call_that_another_program_redirects_names_its_backend(
+    lab2, site, new_network, attach, stack, hold, flags
+):
     one, two = lab2.hosts
+    overlay = new_network("--subnet", "10.77.0.0/20", "--subnet", "fd77::/64", *flags)
     set_br_netfilter(lab2, True)
     web, app = site.backend(two, overlay, "--name", "web"), attach(one, overlay, "--name", "app")
     rules = f"ip daddr 198.18.0.1 tcp dport 80 dnat ip to {web.v4}:8000; "
+    rules += f"ip daddr 198.18.0.1 tcp dport 81 dnat ip to {web.v4}; "
     rules += f"ip6 daddr fd18::1 tcp dport 80 dnat ip6 to [{web.v6}]:8000"
     table = f"table inet proxy {{ chain nat {{ type nat hook prerouting priority dstnat; {rules}; }}; }}"
     one.run("nft", table).check_returncode()
@@ -174,10 +179,14 @@ def test_a_call_that_another_program_redirects_names_its_backend(lab2, site, ove
     hold(3, app.ns, "198.18.0.1", 80)
     hold(2, app.ns, "fd18::1", 80)
     assert ask(app.ns, "198.18.0.1", 80)[0] == "web"
+    with listen(web.ns, 81) as listener, both_ends(stack, listener, app.ns, "198.18.0.1", 81)[1] as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     assert listed(two) == {
+        "app > web 81/tcp 198.18.0.1:81 closed=1",
         "app > web 8000/tcp 198.18.0.1:80 open=3 closed=1",
         "app > web 8000/tcp [fd18::1]:80 open=2",
     }
+    wait_for("the connection that was reset to expire", SPREAD_S, lambda: len(listed(two)) == 2)
 
 
 @pytest.mark.long

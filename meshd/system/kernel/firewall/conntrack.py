@@ -41,7 +41,7 @@ IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_ST
 CTA_STATS_GLOBAL_ENTRIES = 1
 CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_ID, CTA_ZONE, CTA_FILTER = 1, 2, 12, 18, 25
 CTA_STATUS, CTA_TIMEOUT = 3, 7
-IPS_SEEN_REPLY, IPS_ASSURED, IPS_DST_NAT = 1 << 1, 1 << 2, 1 << 5
+IPS_SEEN_REPLY, IPS_ASSURED = 1 << 1, 1 << 2
 CTA_TUPLE_IP, CTA_TUPLE_PROTO = 1, 2
 CTA_IP_SRC, CTA_IP_DST = {4: 1, 16: 3}, {4: 2, 16: 4}
 CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
@@ -196,19 +196,18 @@ class Conntrack:
         )
         return {(src, dst) for src, dst in pairs if src in sources}
 
-    def redirected_between(self, pairs: Set[tuple[bytes, bytes]]) -> Iterator[tuple[ConntrackEntry, int]]:
-        """Yield the entries with DNAT and one of these sources and destinations, each with the client's port.
+    def between(self, pairs: Set[tuple[bytes, bytes]]) -> Iterator[tuple[ConntrackEntry, int, bool]]:
+        """Yield the entries with one of these sources and destinations. Raises KernelError.
 
-        Raises KernelError.
+        Each comes with the client's port, and whether it is an established TCP connection.
         """
         for family in {frames.family(source) for source, _ in pairs}:
-            dump = request(IPCTNL_MSG_CT_GET, family, attribute(CTA_STATUS, IPS_DST_NAT.to_bytes(4)))
-            chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
+            chunks = netlink.dump_unless(self._socket(), request(IPCTNL_MSG_CT_GET, family), _ABSENT)
             for body in frames.messages(chunks, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW):
-                if _ADDRESSES[family].unpack_from(body) in pairs:
-                    entry = _entry(family, attributes(body, NFGENMSG.size))
-                    if entry and entry.tracked.is_redirected:  # Linux before 5.15 does not filter by status
-                        yield entry.tracked, entry.sport
+                is_wanted = _ADDRESSES[family].unpack_from(body) in pairs
+                if is_wanted and (entry := _entry(family, attributes(body, NFGENMSG.size))):
+                    is_tcp = entry.tracked.protocol == IPPROTO_TCP
+                    yield entry.tracked, entry.sport, is_tcp and _state(entry) == ESTABLISHED
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
