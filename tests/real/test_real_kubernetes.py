@@ -323,6 +323,36 @@ def test_diagnosis_sees_through_services(cluster, pods, ask, nine, more_services
             assert bool(ask(client, addresses(node)[family], NODE_PORT)) is (node is far)
 
 
+def test_flows_name_pods_and_count_a_call_to_a_service_once(cluster, pods, ask, nine):
+    client, web = pods["bank/db-0"], pods["shop/web"]
+
+    def calls_from(caller):
+        return [
+            (each["to"]["name"], each["via"], each["state"], each["open"] + each["closed"])
+            for each in cluster.control.get("flows", project="bank")["flows"]
+            if each["from"]["name"] == caller
+        ]
+
+    def listed_after_a_call(address, port):
+        wait_for("earlier calls expire", SYNC_S, lambda: not calls_from("db-0.bank.pod"))
+        ask(client, address, port)
+        return calls_from("db-0.bank.pod")
+
+    with cluster.proxy("iptables", cluster_cidr=True), ExitStack() as stack:
+        stack.callback(nine.set_policies)
+        nine.set_policies()
+        assert eventually(ask, cluster.nodes[1].ns, web.service_ips[0], 80)
+        probed = [callee for callee, *_ in calls_from(cluster.nodes[1].name)]
+        assert probed == ["db-0.bank.pod"]
+        assert listed_after_a_call(web.ips[0], 8080) == [("web.shop.pod", "", "ok", 1)]
+        for server in (client, pods["shop/db-0"]):
+            name, address = f"db-0.{server.namespace}.pod", server.service_ips[0]
+            assert listed_after_a_call(address, 80) == [(name, f"{address}:80", "ok", 1)]
+        nine.set_policies(policy("shop", "closed"))
+        address = pods["shop/db-0"].service_ips[0]
+        assert listed_after_a_call(address, 80) == [("db-0.shop.pod", f"{address}:80", "denied", 0)]
+
+
 def test_odd_objects_neither_stop_the_watcher_nor_keep_pods_from_starting(cluster, nine):
     node = cluster.nodes[0]
     cluster.call("POST", "/api/v1/namespaces", {"metadata": oddobjects.metadata("odd")})

@@ -24,7 +24,7 @@ from tests.support.acceleration import accelerate, is_fast, is_silent
 from tests.support.lab_lanaddress import table
 from tests.support.laptop import Laptop, laptop_on
 from tests.support.safety import promise
-from tests.support.sockets import Server, ask, connect
+from tests.support.sockets import Server, ask, connect, exchange
 
 long, remedy = pytest.mark.long, pytest.mark.remedy
 AddClient = Callable[..., str]
@@ -103,6 +103,12 @@ def test_a_laptop_is_an_endpoint_until_it_is_removed(
     with tcp.Server(db.ns, "db", 80), tcp.Server(laptop.ns, "laptop", 80):
         assert laptop.calls(db.v4, 80, SETTLE_S) == f"db {own[0]}"
         assert tcp.call(db.ns, own[0], 80, 1) == {f"laptop {db.v4}": 1}
+    with closing(Server(db.ns, "db")), connect(laptop.ns, db.v4, 8000) as connection:
+        exchange(connection)
+        (flow,) = [
+            each for each in two.get("flows", endpoint="laptop")["flows"] if each["port"] == "8000/tcp"
+        ]
+        assert (flow["from"]["kind"], flow["to"]["name"], flow["open"]) == ("client", "db", 1)
     assert all(ping(each.ns, ip).received for each in (web, db) for ip in own)
     (listed,) = two.get("clients")
     assert (listed["name"], listed["host"], listed["ips"], listed["state"]) == (
