@@ -23,7 +23,7 @@ from benchlib import resident_mb, show
 
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
-from tests.support.sockets import both_ends, listen
+from tests.support.sockets import ask, both_ends, listen
 
 RUNS = 7
 LIMIT_S = 900
@@ -61,6 +61,7 @@ def connect_all(lab, stack, containers, connections):
         child.start()
         stack.callback(child.kill)
         assert ready.wait(120)
+    return spaces, addresses[-1][0]
 
 
 def timed(work, *arguments):
@@ -98,11 +99,18 @@ def main():
     with signals_raised(), tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         lab = Lab.up(3, Path(folder, "lab"))
         stack.callback(lab.down)
-        connect_all(lab, stack, options.containers, options.connections)
+        spaces, closed_address = connect_all(lab, stack, options.containers, options.connections)
         first = lab.hosts[0]
         before_mb, answers = resident_mb(first.pid), []
         measure(lab, "idle", lambda: time.sleep(1))
         measure(lab, "meshctl flows", lambda: answers.append(first.json("flows")))
+
+        def with_a_failure():
+            for caller in spaces[:3]:
+                ask(caller, closed_address, 9)
+            assert first.json("flows")["flows"][0]["unanswered"]
+
+        measure(lab, "meshctl flows, with a refused call on each host", with_a_failure)
         measure(lab, "nft list set", lambda: list_sets(lab))
         print("connections counted:", *(sum(flow["open"] for flow in each["flows"]) for each in answers))
         print("warnings:", answers[-1]["warnings"])
