@@ -8,7 +8,7 @@ from functools import partial
 import click
 
 from meshctl import terminal
-from meshctl.client import Client
+from meshctl.client import ALL_HOSTS_S, Client
 from meshctl.commands.events import RESTART_S
 from meshctl.commands.status import container_names
 from meshctl.commands.watch import CLEAR
@@ -20,7 +20,6 @@ from meshctl.report import note, warn
 from meshctl.table import first_few, moment
 
 FAILING = ("denied", "unanswered", "audit")
-ANSWER_S = 60.0  # the daemon may wait for a silent host twice
 NOTE_LINES = 10  # for the time, the headings and the notes, some of which wrap
 FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
 
@@ -80,7 +79,7 @@ def flows(
 
     With --follow and -o json, each update is one line.
     """
-    fetch = partial(Client(invocation.socket, ANSWER_S).get, "flows", expand=int(expand), **filters)
+    fetch = partial(Client(invocation.socket, ALL_HOSTS_S).get, "flows", expand=int(expand), **filters)
     found = fetch()
     while follow:
         if invocation.output != "json" and choice.write is None:

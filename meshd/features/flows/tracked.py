@@ -75,7 +75,7 @@ class Reading:
             if waiting:
                 youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
                 time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
-                outcomes[way].update(self._after_handshake(way, waiting))
+                outcomes[way].update((entry, "unanswered") for entry in self._unanswered(way, waiting))
         totals: dict[Calls, Counts] = defaultdict(NO_CONNECTIONS.copy)
         for calls, outcome in _take_routed(outcomes[OUT], routed_from):
             totals[calls][outcome] += 1
@@ -111,16 +111,22 @@ class Reading:
             if entry[2] != IPPROTO_TCP or entry in opened or entry in closed:
                 del attempts[entry]
 
-    def _after_handshake(self, way: str, attempts: dict[_Entry, float]) -> Iterator[tuple[_Entry, Outcome]]:
-        """Yield the attempts that still have no answer. One that ended with a reset is in both sets."""
+    def _unanswered(self, way: str, attempts: dict[_Entry, float]) -> list[_Entry]:
+        """Return the attempts that are still waiting, and are in no set of answered connections.
+
+        An entry also stays in ``brief`` after a reset, or if its ports were used before. The other sets are
+        read again because the dump of a changing set skips entries.
+        """
         began = time.monotonic()
-        waiting, closed = self._entries(f"brief_{way}"), self._entries(f"closed_{way}")
-        closed |= self._entries("reused")  # a new connection between the same ports moves the entry here
-        if len(closed) <= ENTRIES_MAX:
-            took_s = time.monotonic() - began  # an entry may have expired between the two dumps
-            for entry in attempts:
-                if waiting.get(entry, 0) > took_s and entry not in closed:
-                    yield entry, "unanswered"
+        waiting = self._entries(f"brief_{way}")
+        silent = [entry for entry in attempts if entry in waiting]
+        for name in (f"closed_{way}", "reused", f"open_{way}"):
+            answered = self._entries(name) if silent else {}
+            if len(answered) > ENTRIES_MAX and not name.startswith("open"):
+                return []
+            silent = [entry for entry in silent if entry not in answered]
+        took_s = time.monotonic() - began  # an entry may have expired from the other sets meanwhile
+        return [entry for entry in silent if waiting[entry] > took_s]
 
     def _entries(self, name: str) -> dict[_Entry, float]:
         """Return the entries of a set in both IP versions, with the seconds until they expire."""
@@ -130,12 +136,12 @@ class Reading:
             # The key's field for the protocol has no bytes in the sets of a single protocol.
             field = "1s3x" if name.startswith(("brief", "others")) else "0s"
             layout = struct.Struct(f">{IFNAME_BYTES}s{size}s{field}H2xH2x")
-            for key, left_s in self._dump(f"{name}{version}"):
+            for key, left_s in self._dump(f"{name}{version}").items():
                 device, peer, protocol, own_port, peer_port = layout.unpack(key)
                 found[device, peer, protocol[0] if protocol else implied, own_port, peer_port] = left_s
         return found
 
-    def _dump(self, name: str) -> Iterator[tuple[bytes, float]]:
+    def _dump(self, name: str) -> dict[bytes, float]:
         found: dict[bytes, float] = {}
 
         def take(chunk: bytes) -> None:
@@ -155,7 +161,7 @@ class Reading:
                 raise
         finally:
             link.close()
-        yield from found.items()
+        return found
 
 
 def _take_routed(
@@ -177,8 +183,7 @@ def _take_routed(
                 calls = calls._replace(
                     backend=(nat.reply_src, nat.from_port), keeps_source=nat.reply_dst == nat.src
                 )
-                if outcome:
-                    outgoing.pop((device, nat.reply_src, nat.protocol, own_port, nat.from_port), None)
+                outgoing.pop((device, nat.reply_src, nat.protocol, own_port, nat.from_port), None)
             if is_established:
                 yield calls, "open"
             elif outcome:

@@ -40,7 +40,7 @@ def sets(monkeypatch):
 
     def dump(reading, name):
         reading.found = True
-        return [*made[name].items()]
+        return dict(made[name])
 
     monkeypatch.setattr(tracked.Reading, "_dump", dump)
     return made
@@ -162,6 +162,14 @@ async def test_an_attempt_whose_ports_have_just_connected_again_is_no_failure(si
     assert (await flows_on(site.third)).flows == []
 
 
+async def test_a_connection_that_one_dump_skips_is_no_failure(site, sets, monkeypatch):
+    sets.connect(site.app, site.db, kind="brief")
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: sets.connect(site.app, site.db))
+    monkeypatch.setattr(tracked, "time", clock)
+    site.third.world.down.add(site.db.host.me)  # only one host is to read the sets
+    assert (await flows_on(site.third)).flows == []
+
+
 async def test_a_handshake_that_is_under_way_is_no_failure(site, sets, monkeypatch):
     sets.put("brief_out4", site.app, site.db.ip, 40_000, 5432, left_s=10)
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: seconds and sets["brief_out4"].clear())
@@ -205,7 +213,7 @@ async def test_a_host_that_is_down_is_named_and_may_have_the_wanted_endpoint(sit
 
 
 async def test_hosts_without_their_table_say_so(site, monkeypatch):
-    monkeypatch.setattr(tracked.Reading, "_dump", lambda *_: [])
+    monkeypatch.setattr(tracked.Reading, "_dump", lambda *_: {})
     assert [each.split()[:2] for each in (await flows_on(site.third)).warnings] == [
         ["host1", "lacks"],
         ["host2", "lacks"],
