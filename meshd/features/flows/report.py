@@ -1,6 +1,7 @@
 """One host's flows, named and added up.
 
 Both ends' hosts track a connection. It is counted at the caller, unless the caller is no tracked endpoint.
+Each host names the ends itself, because only it knows the endpoints of its bridge networks.
 """
 
 from collections import Counter
