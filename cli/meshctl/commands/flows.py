@@ -8,7 +8,6 @@ from functools import partial
 import click
 
 from meshctl import terminal
-from meshctl.client import ALL_HOSTS_S, Client
 from meshctl.commands.events import RESTART_S
 from meshctl.commands.status import container_names
 from meshctl.commands.watch import CLEAR
@@ -79,7 +78,7 @@ def flows(
 
     With --follow and -o json, each update is one line.
     """
-    fetch = partial(Client(invocation.socket, ALL_HOSTS_S).get, "flows", expand=int(expand), **filters)
+    fetch = partial(invocation.client.for_all_hosts().get, "flows", expand=int(expand), **filters)
     found = fetch()
     while follow:
         if invocation.output != "json" and choice.write is None:
@@ -122,9 +121,8 @@ def _table(invocation: Invocation, expand: bool, shown: list[Record]) -> list[st
         each._replace(wide=False) if expand and "HOSTS" in each.head else each for each in FLOWS.columns
     ]
     lines = Listing(*columns).lines(invocation, shown)
-    if invocation.output != "wide" and 0 < terminal.width() < len(lines[0]) - len("STATE") + len(
-        "unanswered"
-    ):
+    needed = len(lines[0]) - len("STATE") + len("unanswered")
+    if invocation.output != "wide" and 0 < terminal.width() < needed:
         return Listing(*columns[1:]).lines(invocation, shown)
     return lines
 

@@ -19,7 +19,7 @@ from meshd.features.networks import networks
 from meshd.system.agent.cluster import Cluster
 from meshd.system.http.route import QUOTED_MAX_CHARS, SWITCH, Call, Query, Route
 
-STOPPED_MAX = 50  # the stopped containers in a question, which must fit into one message
+STOPPED_MAX = 50  # the stopped containers in a query, which must fit into one message
 PARAMETERS = (
     Query("network", "Only flows with an end on this network."),
     Query("project", "Only flows with an end in this Compose project or Kubernetes namespace."),

@@ -95,7 +95,7 @@ class Flows(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """A flow as one host sees it, with what it takes to recognise the same flow in another host's report."""
+    """A flow as one host sees it, with the details that identify the same flow in another host's report."""
 
     flow: FlowTotal
     masqueraded: bool = False  # the callee sees the caller's host instead of the caller

@@ -28,7 +28,7 @@ DUMP_S = 60.0
 DUMP_SHARE = 0.02  # dumps take at most this share of the time, however large the sets are
 PRUNE_S = 600.0  # how often the entries of deleted bridge ports are deleted
 # A call to a Kubernetes Service stays half-closed in the sets, because its replies come from another address.
-# For pods that are not isolated, such entries are deleted as soon as conntrack would delete its own.
+# No verdict depends on the entries of a pod that is not isolated, so those are deleted early.
 POD_HALF_CLOSED_S = 120
 CROWDED = LASTING_MAX // 2  # a set with more entries is cut back, at the expense of its largest users
 _ENTRY_BYTES = 50  # the least that an entry takes in a dump
