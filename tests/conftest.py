@@ -22,6 +22,7 @@ SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
 SOAK_SEEDS = 200
 SOAK_EXAMPLES = 2000
+SOAK_TIMEOUT_S = 1800  # for a test without its own limit; some wait longer than the usual limit by design
 
 collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
 
@@ -85,6 +86,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(mark)
         if any(mark.args for mark in item.iter_markers("guest")):  # link types are probed in a namespace
             item.add_marker("namespaces")
+        if SOAK and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SOAK_TIMEOUT_S))
     if not (REAL or SOAK):  # minutes each, or packages that `make test` does not install
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
         items[:] = [item for item in items if not item.get_closest_marker("long")]
