@@ -77,7 +77,7 @@ test-real-docker28: setup-test-real  ## run all Docker and Compose tests on Dock
 test-real-labs: setup-test-real  ## run the long lab tests and simulations
 	@$(LONG_TESTS) -m 'long and not real and not alone' $(ARGS)
 
-test-real-large: setup-test-real  ## run 120 daemons and compare their costs with 12; needs an idle machine and 8 GB
+test-real-large: setup-test-real  ## run 30 daemons per core, at most 120, and compare their costs with 12; needs an idle machine
 	@$(LONG_TESTS) -s -m alone tests/lab $(ARGS)
 
 test-real-platforms: setup-test-real  ## run the long tests for Debian 13 and Debian's kernels

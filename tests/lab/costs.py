@@ -3,6 +3,7 @@
 import ctypes
 import json
 import statistics
+import subprocess
 import time
 from collections.abc import Callable
 
@@ -15,6 +16,14 @@ IDLE_S = 20.0
 CHANGES = 6
 CHANGE_S = 2.0  # the time that each change is given to reach all hosts' disks and kernels
 FEW_BACKENDS = 3
+ETHERNET_HEADER_BYTES = 14
+IDLE_WITHOUT_ARP = "idle traffic without ARP, bytes/s"
+ARP_COUNTER = """
+table bridge costs {
+  counter arp_packets {}
+  chain arriving { type filter hook prerouting priority 0; ether type arp counter name arp_packets; }
+}
+"""
 
 
 def cpu_ms(host: Host) -> float:
@@ -30,6 +39,13 @@ def sent_bytes(lab: Lab) -> int:
     return sum(port["stats64"]["rx"]["bytes"] for port in ports)
 
 
+def arp_bytes(lab: Lab) -> int:
+    """Return the bytes of ARP, with Ethernet headers, that all hosts have sent since ARP_COUNTER was loaded."""
+    listing = subprocess.check_output([*wires.netns_prefix(lab.lan), "nft", "-j", "list", "counters"])
+    (counter,) = [each["counter"] for each in json.loads(listing)["nftables"] if "counter" in each]
+    return counter["bytes"] + ETHERNET_HEADER_BYTES * counter["packets"]
+
+
 def during(lab: Lab, action: Callable[[], object]) -> tuple[float, float]:
     """Run ``action``. Return the median CPU time of a daemon in milliseconds, and the seconds that it took."""
     before, began = [cpu_ms(host) for host in lab.hosts], time.monotonic()
@@ -43,10 +59,15 @@ def measure(lab: Lab, network: str) -> dict[str, float]:
 
     Each host has an endpoint with the label app=web on ``network``, and FEW_BACKENDS of them have tier=few.
     """
-    client, before = Client(str(lab.hosts[0].socket)), sent_bytes(lab)
+    client = Client(str(lab.hosts[0].socket))
+    wires.nft(lab.lan, ARP_COUNTER)
+    before = sent_bytes(lab)
     idle_ms, idle_s = during(lab, lambda: time.sleep(IDLE_S))
+    sent = sent_bytes(lab) - before
+    host_seconds = idle_s * len(lab.hosts)
     found = {
-        "idle traffic, bytes/s": (sent_bytes(lab) - before) / idle_s / len(lab.hosts),
+        "idle traffic, bytes/s": sent / host_seconds,
+        IDLE_WITHOUT_ARP: (sent - arp_bytes(lab)) / host_seconds,
         "idle CPU, ms/s": idle_ms / idle_s,
     }
 

@@ -1,6 +1,7 @@
-"""Every command that concerns all hosts, on 120 daemons, and each daemon's costs compared with those among 12.
+"""Every command that concerns all hosts, on a large cluster, and each daemon's costs compared with those among 12.
 
-This needs an otherwise idle machine and 8 GB of memory. MESHD_HOSTS sets another size for the large cluster.
+The large cluster has 30 daemons for each core, and at most 120. MESHD_HOSTS sets another size. The tests need an
+otherwise idle machine, and 8 GB of memory for 120 daemons.
 """
 
 import os
@@ -12,15 +13,25 @@ from pathlib import Path
 
 import pytest
 
+from meshctl.client import Client
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from meshd.features.monitor.prober import NEW_AFTER_S
+from meshd.features.monitor.schedule import NEW_PER_ROUND
 from tests.lab import costs, forked
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
-SMALL, LARGE = 12, int(os.environ.get("MESHD_HOSTS", "120"))
+# All daemons do the work for a change at the same moment. With 60 on each core, the first isolation keeps them from
+# answering probes, and takes more than the minute that a lab allows a command.
+HOSTS_PER_CORE = 30
+CORES = len(os.sched_getaffinity(0))
+SMALL = 12
+LARGE = int(os.environ.get("MESHD_HOSTS", min(120, HOSTS_PER_CORE * CORES)))
 SPREAD_S = 120.0
-SETTLE_S = 15.0  # after the last attach, the hosts test their new data paths
+SETTLE_S = (
+    15.0  # the wait after the last attach, in addition to the time for the first test of each data path
+)
 NEIGHBOUR_LIMITS = {"gc_thresh1": 8192, "gc_thresh2": 32768, "gc_thresh3": 65536}
 
 
@@ -56,7 +67,7 @@ def cluster(size: int, folder: Path) -> Iterator[Lab]:
             wait_for(
                 "all endpoints are known", SPREAD_S, lambda host=host: len(host.get("endpoints")) == size
             )
-        time.sleep(SETTLE_S)
+        time.sleep(SETTLE_S + size / NEW_PER_ROUND * NEW_AFTER_S)
         yield lab
     finally:
         lab.down()
@@ -90,17 +101,22 @@ def succeeds(host: Host, *command: str) -> str:
 def test_idle_traffic_hardly_grows_with_the_cluster(small_costs, large, capsys):
     large_costs = costs.measure(large, "blue")
     with capsys.disabled():
-        print(f"\n{'cost per host':52} {SMALL:8} {LARGE:8} {'ratio':>6}")
+        print(f"\n{LARGE} daemons ran on {CORES} cores. MESHD_HOSTS sets another number.")
+        print(f"{'cost per host':52} {SMALL:8} {LARGE:8} {'ratio':>6}")
         for what, small in small_costs.items():
             print(f"{what:52} {small:8.1f} {large_costs[what]:8.1f} {large_costs[what] / small:6.2f}")
-    assert large_costs["idle traffic, bytes/s"] <= 1.5 * small_costs["idle traffic, bytes/s"]
+    assert large_costs[costs.IDLE_WITHOUT_ARP] <= 1.5 * small_costs[costs.IDLE_WITHOUT_ARP]
+    # The kernel sends ARP when it uses a neighbour entry that is older than about half a minute. In a large cluster,
+    # that happens at both ends of every probe, and adds up to two thirds to the traffic.
+    assert large_costs["idle traffic, bytes/s"] <= 2 * small_costs["idle traffic, bytes/s"]
 
 
 def test_doctor_report_and_map_reach_every_host(large, tmp_path):
     first, names = large.hosts[0], {host.name for host in large.hosts}
     findings = first.json("doctor", "--all")  # fails if any check does
     assert {each["host"] for each in findings if (each["check"], each["state"]) == ("TCP", "ok")} == names
-    assert {name for name, files in first.get("report", all="1").items() if "status.json" in files} == names
+    report = Client(str(first.socket)).for_all_hosts().get("report", all=1)
+    assert {name for name, files in report.items() if "status.json" in files} == names
     succeeds(first, "map", str(tmp_path / "map.html"))
 
 
