@@ -715,8 +715,8 @@ class Noticed(Extensible, frozen=True, array_like=True, gc=False):
 class Unchecked(Extensible, frozen=True, array_like=True, gc=False):
     """The peers with which this host must compare its records before it grants addresses. Host-local.
 
-    They are the members that this host knew at its last reboot, when its disk may have been restored from a
-    backup (node/freshness.py).
+    They are chosen from the members that this host knew at its last reboot, when its disk may have been
+    restored from a backup (node/freshness.py).
     """
 
     hosts: tuple[Id16, ...]  # empty once this host has compared its records with those of its peers

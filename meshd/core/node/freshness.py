@@ -18,6 +18,9 @@ from meshd.model import HostId, Item, Kind, Unchecked, Version
 # How many live peers (if there are that many) to compare records with, because a single peer may be out of
 # date too.
 PEERS = 2
+# The most members to list on disk as candidates for that comparison. Together with this host's own entry,
+# they must fit in one array of a record (ARRAY_MAX).
+CANDIDATES_MAX = 1000
 
 
 class Freshness:
@@ -42,7 +45,15 @@ class Freshness:
         """Stop granting addresses until this host has compared its state with the members that it knows."""
         self._compared.clear()
         if not self._earlier_members() and (others := self._others()):
-            self._write((*(member.id for member in others), *self._own_entry()), now)
+            self._write((*self._choose_candidates(others), *self._own_entry()), now)
+
+    def _choose_candidates(self, others: list[Member]) -> list[HostId]:
+        """Choose the members to compare with. In a large cluster, hosts that were alive are preferred.
+
+        Each host starts after its own id, so that hosts that reboot together do not all choose the same ones.
+        """
+        ranked = sorted(others, key=lambda each: (each.state != State.ALIVE, each.id < self._me, each.id))
+        return [member.id for member in ranked[:CANDIDATES_MAX]]
 
     @property
     def incomplete(self) -> bool:
@@ -83,9 +94,12 @@ class Freshness:
         return [] if enough else missing
 
     def _earlier_members(self) -> list[Member]:
-        """Return the current members that were already members when this host stopped granting addresses."""
-        listed = {*self._hosts_to_compare()}
-        return [member for member in self._others() if member.id in listed] if listed else []
+        """Return the candidates for the comparison that are still members, in the order of preference."""
+        listed = self._hosts_to_compare()
+        if not listed:
+            return []
+        current = {member.id: member for member in self._others()}
+        return [current[host] for host in listed if host in current]
 
     def _hosts_to_compare(self) -> tuple[HostId, ...]:
         body = self._store.body(Kind.UNCHECKED, self._me)

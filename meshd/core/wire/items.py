@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
-from meshd.config import ITEM_MAX_BYTES
+from meshd.config import ARRAY_MAX, ITEM_MAX_BYTES
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.pack import convert, pack, to_plain, unpack
 from meshd.errors import BadRequest
@@ -36,6 +36,7 @@ from meshd.model import (
     MemberFacts,
     Opaque,
     Service,
+    Unchecked,
     Version,
 )
 
@@ -125,6 +126,19 @@ def encode_item(item: Item) -> bytes:
 def decode_item(data: bytes, *, local: bool = False) -> Item:
     """Decode one record. Raises WireError if it is invalid, or is host-local while ``local`` is False."""
     return item_from(unpack(data), local=local)
+
+
+def decode_stored_item(data: bytes) -> Item:
+    """Decode one record from this host's disk. Raises WireError if it is invalid.
+
+    Earlier versions list all members in an UNCHECKED record, even more than ARRAY_MAX. Such a list is
+    shortened, so that every version can read the next snapshot. This host's own entry is last, and stays.
+    """
+    item = item_from(unpack(data, array_max=ITEM_MAX_BYTES // ID_BYTES), local=True)
+    if isinstance(item.body, Unchecked):
+        body = msgspec.structs.replace(item.body, hosts=item.body.hosts[-ARRAY_MAX:])
+        return msgspec.structs.replace(item, body=body)
+    return item
 
 
 def item_from(raw: Any, *, local: bool) -> Item:

@@ -59,7 +59,7 @@ def pack_array(parts: Sequence[bytes]) -> bytes:
     return header + b"".join(parts)
 
 
-def unpack(data: bytes) -> Any:
+def unpack(data: bytes, array_max: int = ARRAY_MAX) -> Any:
     """Decode one value and nothing after it; arrays come as tuples. Raises WireError."""
     if len(data) > STREAM_BLOB_MAX_BYTES:
         raise WireError("not-msgpack", "too long")
@@ -68,7 +68,7 @@ def unpack(data: bytes) -> Any:
             data,
             use_list=False,
             ext_hook=_reject_extension,
-            max_array_len=ARRAY_MAX,
+            max_array_len=array_max,
             max_map_len=MAP_MAX,
             max_ext_len=0,
         )

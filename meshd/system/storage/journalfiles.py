@@ -21,7 +21,7 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives import hashes
 
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.items import decode_item, encode_item
+from meshd.core.wire.items import decode_stored_item, encode_item
 from meshd.model import Item, Key
 
 JOURNAL_MAGIC = b"meshdjn1"
@@ -84,7 +84,7 @@ def unpack_entries(body: bytes) -> Iterator[Entry]:
             raise ValueError("entry cut short")
         if what == _ITEM:
             try:
-                yield decode_item(part, local=True)
+                yield decode_stored_item(part)
             except WireError as error:
                 raise ValueError(f"item: {error.reason}") from None
         elif what == _FORGOTTEN and length == _KEY.size:

@@ -4,8 +4,9 @@ import contextlib
 
 import pytest
 
+from meshd.core.wire.codec import decode_item, encode_item
 from meshd.errors import StateError
-from meshd.model import Key
+from meshd.model import Item, Key, Kind, Unchecked, Version
 from meshd.system.storage.journal import Journal
 from meshd.system.storage.journalfiles import (
     LaterFormatError,
@@ -105,3 +106,14 @@ def test_two_damaged_snapshots_are_refused_and_left(tmp_path):
     with pytest.raises(StateError, match=r"snapshot\.prev: shorter than its header; nothing was changed"):
         Journal(tmp_path).load()
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == held
+
+
+@pytest.mark.parametrize("members", [1024, 3600])
+def test_an_earlier_versions_list_of_too_many_members_is_read_and_shortened(tmp_path, members):
+    me, others = b"m" * 16, [number.to_bytes(16) for number in range(members)]
+    written = Item(Kind.UNCHECKED, me, Version(0, 1, me), Unchecked((*others, me)))
+    (tmp_path / "journal").write_bytes(MAGIC + pack_record(pack_entries([written, KEY])))
+    read, following = read_journal(tmp_path / "journal").entries
+    assert read.body.hosts == (*others[-1023:], me)
+    assert following == KEY
+    assert decode_item(encode_item(read), local=True) == read

@@ -1,0 +1,53 @@
+"""After a reboot, a host of a very large cluster chooses some members to compare its records with."""
+
+import pytest
+
+from meshd.core.wire.codec import decode_item, encode_item
+from meshd.model import Kind, Rank
+from tests.support.crowd import absent_member
+from tests.unit.core.node.node_peers import Among, host, member
+
+pytestmark = pytest.mark.slow
+
+
+def rebooted(*peers, disk):
+    among = Among(*peers, disk=disk)
+    among.node.freshness.require_comparison(among.now)
+    return among
+
+
+def awaited(among):
+    return [each.id for each in among.node.freshness.waiting_for(among.now)]
+
+
+@pytest.mark.parametrize("members", [1025, 10_000])
+def test_a_rebooted_host_of_a_large_cluster_still_waits_after_a_restart(members):
+    records = [absent_member(number) for number in range(members)]
+    before = rebooted(disk=records)
+    # The previous release applies the same limits to a record on disk as ``decode_item``.
+    stored = decode_item(encode_item(before.store.get(Kind.UNCHECKED, host(0))), local=True)
+    after = Among(disk=[*records, stored])
+    assert awaited(after) == awaited(before) != []
+
+
+def test_the_only_two_live_members_among_many_failed_ones_end_the_wait():
+    failed = [absent_member(number, Rank.FAILED) for number in range(3000)]
+    one, other = absent_member(3000), absent_member(3001)
+    among = rebooted(disk=[*failed, one, other])
+    among.node.sync_ended(one.id, True, among.now)
+    assert other.id in awaited(among)
+    among.node.sync_ended(other.id, True, among.now)
+    assert not awaited(among)
+
+
+def test_hosts_that_join_a_large_cluster_after_the_reboot_do_not_end_the_wait():
+    among = rebooted(disk=[absent_member(number) for number in range(3000)])
+    for newcomer in (1, 2):
+        among.node.merge(member(newcomer), None, among.now)
+        among.node.sync_ended(host(newcomer), True, among.now)
+    assert awaited(among)
+
+
+def test_a_rebooted_host_turns_first_to_the_members_after_its_own_id():
+    below = [absent_member(number) for number in range(5)]
+    assert awaited(rebooted(1, 2, disk=below))[:2] == [host(1), host(2)]
