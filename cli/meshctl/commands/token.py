@@ -99,7 +99,7 @@ def _warn_if_unreachable(made: Token, members: list[Record], *, for_other_site: 
 @click.option("--all", "-a", "all_", is_flag=True, help="Include tokens that recently became invalid.")
 def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
     """List the valid tokens of all members, without their keys."""
-    found = invocation.client.get("tokens")
+    found = invocation.client.for_all_hosts().get("tokens")
     if found["unanswered"]:
         warn(
             f"tokens created on {first_few(found['unanswered'])} are not listed: unreachable, or not upgraded"
@@ -119,7 +119,7 @@ def revoke(invocation: Invocation, id_: str) -> None:
     wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
     if len(wanted) != ID_DIGITS or not wanted.isalnum():
         raise WrongUsage("that is neither a token nor a token id", "meshctl token ls lists the ids")
-    found = invocation.client.delete("tokens", wanted)
+    found = invocation.client.for_all_hosts().delete("tokens", wanted)
     if found["joined"]:
         note(f"hosts that joined with it stay members: {printable(found['joined'])}")
     invocation.emit(found, lambda: [f"token {printable(found['id'])} is revoked"])
