@@ -15,6 +15,7 @@ from meshctl.report import warn
 
 PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
 HOSTS_LABEL = "meshd.compose.hosts"  # the hosts that have run the project, and so may have its data
+HOSTS_MAX_CHARS = 1024  # the daemon's limit for the value of a network's label
 CONVERTED_DRIVERS = ("bridge", "overlay", "meshd")
 LAN_DRIVERS = ("macvlan", "ipvlan")
 BRIDGE = "com.docker.network.bridge."
@@ -83,6 +84,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
             request["labels"] |= {PROJECT_LABEL: project.name, HOSTS_LABEL: listed(placement.all_hosts())}
             if existing := find(client, request["name"]):
                 _check_existing(existing, request, fixed)
+            _check_host_list(placement.all_hosts() | former_hosts(existing))
         else:
             continue
         is_current = bound == request["name"] and not dockercli.is_obsolete(client, present)
@@ -125,6 +127,16 @@ def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Rec
 def former_hosts(existing: Record) -> set[str]:
     """Return the hosts on which a cluster network's project was ever placed."""
     return {*existing.get("labels", {}).get(HOSTS_LABEL, "").split(", ")} - {""}
+
+
+def _check_host_list(hosts: frozenset[str]) -> None:
+    """Raise Failed if the names of a project's hosts do not fit in HOSTS_LABEL."""
+    if (length := len(listed(hosts))) > HOSTS_MAX_CHARS:
+        raise Failed(
+            f"the names of the project's {len(hosts)} present and former hosts take {length:,} characters, "
+            f"and at most {HOSTS_MAX_CHARS:,} can be recorded; nothing was changed",
+            "place the project on fewer hosts, or split it into several projects",
+        )
 
 
 def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:

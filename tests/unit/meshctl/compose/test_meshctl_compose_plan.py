@@ -246,3 +246,13 @@ def test_an_invalid_placement_file_is_refused(tmp_path, content, reason):
     (tmp_path / "placement.toml").write_bytes(content)
     with pytest.raises(Failed, match=f"toml .*{reason}"):
         placement.read(tmp_path / "placement.toml", "host1")
+
+
+def test_a_placement_whose_hosts_do_not_fit_in_the_networks_label_is_refused():
+    hosts = tuple(f"server-{number:03}" for number in range(86))
+    project = Project("shop", FOLDER, {"a": {"networks": {"default": None}}}, NETWORKS, {}, frozenset("a"))
+    assert networks.plan(Daemon({}), project, Placement(hosts[0], services={"a": hosts[:85]}))
+    with pytest.raises(
+        Failed, match=r"86 present and former hosts take 1,030 characters.*nothing was changed"
+    ):
+        networks.plan(Daemon({}), project, Placement(hosts[0], services={"a": hosts}))
