@@ -67,8 +67,8 @@ class Rng(Protocol):
 
 
 # Size of the caches for packing and unpacking host addresses, which happens for every datagram and in every
-# housekeeping round.
-ADDRESSES_KEPT = 4096
+# housekeeping round. With more members than this, a loop over all of them finds none in the cache.
+ADDRESSES_KEPT = 32_768
 
 
 @functools.lru_cache(ADDRESSES_KEPT)
@@ -91,7 +91,7 @@ class Address(NamedTuple):
     @functools.lru_cache(ADDRESSES_KEPT)
     def unpack(cls, packed: bytes, port: int) -> "Address":
         """Make an address from 4 or 16 bytes and a port. Raises ValueError for another length."""
-        return cls(str(ipaddress.ip_address(packed)), port)
+        return cls(text_ip(packed), port)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

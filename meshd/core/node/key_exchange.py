@@ -219,15 +219,16 @@ class KeyExchange:
     def tick(self, alive: Iterable[HostId], now: float) -> None:
         """Ask some ``alive`` hosts again for a missing ring key, and repeat any unanswered join request."""
         if self._keys.due_to_ask(now):
-            peers = [host for host in alive if host in self._addresses()]
+            addresses = self._addresses()
+            peers = [host for host in alive if host in addresses]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
                 self.ask(host, now)
         if self._offer is not None and now >= self._offer_at:
             self._offers += 1
             pause_s = OFFER_EVERY_S if self._offers < OFFER_SLOWLY_AFTER else OFFER_SLOWLY_AFTER
             self._offer_at = now + pause_s
-            token, addresses = self._offer
-            for address in addresses:
+            token, seeds = self._offer
+            for address in seeds:
                 self._send(self._keys.ask_to_join(token, self._public, now), address)
 
     def note_unknown_key(self, source: Address, now: float) -> None:

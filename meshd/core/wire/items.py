@@ -29,6 +29,7 @@ from meshd.model import (
     DnsRecord,
     Endpoint,
     Extensible,
+    Grant,
     HostFacts,
     Id16,
     Item,
@@ -80,6 +81,14 @@ _RULES: dict[type, Callable[[Any], bool]] = {
     DnsRecord: lambda record: is_ip(record.ip),
 }
 """Extra validation, by body type, that the type annotations cannot express."""
+
+_REPEATED: dict[type, tuple[str, ...]] = {
+    Endpoint: ("network", "host", "ifname", "labels", "health", "passing", "declares"),
+    MemberFacts: ("software", "features"),
+    HostFacts: ("routes", "nic", "operator"),
+    Grant: ("network", "donor", "parent"),
+}
+"""The fields, by body type, that many records have in common. Equal values share one object in memory."""
 
 
 def body_fields(body: Extensible) -> list[Any]:
@@ -167,14 +176,13 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
         if kind == Kind.ATTACHMENT and raw is None:
             return None
         raise WireError("bad-item", "a tombstone, which this kind does not allow")
-    body: Body = convert(collect_extra_fields(raw, shape), shape, "bad-item")
+    body: Extensible = convert(collect_extra_fields(raw, shape), shape, "bad-item")
     rule = _RULES.get(shape)
     if rule is not None and not rule(body):
         raise WireError("bad-item", "an address has neither 4 nor 16 bytes")
-    if isinstance(body, Endpoint):
-        for field in ("network", "host", "ifname", "labels", "health", "passing", "declares"):
-            if value := getattr(body, field):
-                msgspec.structs.force_setattr(body, field, _intern(value))
+    for field in _REPEATED.get(shape, ()):
+        if value := getattr(body, field):
+            msgspec.structs.force_setattr(body, field, _intern(value))
     return body
 
 

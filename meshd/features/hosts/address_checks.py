@@ -55,10 +55,14 @@ def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, 
     silent = [member for member in others if member.degraded and not member.cut_off]
     # If this host knows that it is behind NAT, its peers follow it, and NAT is not the cause.
     seen = {} if me.facts.hidden else seen
-    astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
-    rest = [member for member in silent if member not in astray]
-    heard = [member for member in rest if _heard_since(member, member.unanswered_since)]
-    unheard = [member for member in rest if member not in heard]
+    astray, heard, unheard = [], [], []
+    for member in silent:
+        if seen.get(member.id, me.facts.address) != me.facts.address:
+            astray.append(member)
+        elif _heard_since(member, member.unanswered_since):
+            heard.append(member)
+        else:
+            unheard.append(member)
     alarms = []
     if astray:
         there = text_ip(seen[astray[0].id])

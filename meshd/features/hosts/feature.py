@@ -34,7 +34,7 @@ from meshd.features.hosts.reload import Reloaded, reload
 from meshd.features.hosts.ringkeys import RingFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.monitor.prober import Prober
-from meshd.model import Forgotten, Kind
+from meshd.model import Forgotten, HostFacts, Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job, Update
 from meshd.system.agent.reports import DevicesChanged
@@ -46,6 +46,10 @@ RESOURCES = (
     "/v1/settings", "/v1/reload", "/v1/drain", "/v1/undrain", "/v1/leave", "/v1/members", "/v1/forget",
     "/v1/expel", "/v1/operator", "/v1/keys", "/v1/token", "/v1/invitations", "/v1/tokens",
 )  # fmt: skip
+
+# Checks that visit every member are delayed by this much per member, so that a burst of events shares one
+# check. Otherwise the failure of many hosts would take quadratic time.
+BATCH_S_PER_MEMBER = 0.0002
 
 
 @on_demand
@@ -103,15 +107,20 @@ class HostsFeature(Feature):
         def host_changed(update: Update) -> None:
             if update.sender is not None and update.key.id == cluster.me:
                 cluster.tasks.background(own_record.republish_if_stale)
-            if not cluster.operator:
+            if not cluster.operator and isinstance(update.body, HostFacts) and update.body.operator:
                 cluster.tasks.background(operators.learn_operator, cluster, self.own_record)
 
         def recheck_admission(_: object) -> None:
             if cluster.alarms.is_active(admission_checks.REFUSED):
                 admission_checks.update_alarm(cluster)
 
+        def batch_s() -> float:
+            return len(cluster.members) * BATCH_S_PER_MEMBER
+
+        check_expiry = cluster.tasks.batched(expiry.check, batch_s)
+
         def member_changed(event: object) -> None:
-            expiry.check()
+            check_expiry(event)
             recheck_admission(event)
 
         def ring_changed(event: node.RingChanged) -> None:
@@ -131,7 +140,7 @@ class HostsFeature(Feature):
         yield Hooks(
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
             on_event={
-                node.PathChanged: lambda _: self.mtu_watch.check(cluster),
+                node.PathChanged: cluster.tasks.batched(partial(self.mtu_watch.check, cluster), batch_s),
                 node.RingChanged: ring_changed,
                 node.JoinAsked: cluster.tasks.in_background(
                     partial(invitations.admit, cluster.writer, cluster.node, cluster.gossip, cluster.clock)

@@ -102,7 +102,7 @@ class NoPeersWatch:
         If this host is behind NAT and knows servers, only those count: it reaches other sites through them.
         """
         mine, gone = cluster.members[cluster.me], cluster.gone()
-        others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
+        others = [each for each in cluster.members.values() if each is not mine and each.id not in gone]
         alive = {*cluster.alive()} - {cluster.me}
         servers = servers_of(cluster)
         lost = "none of the other hosts is reachable"

@@ -49,3 +49,21 @@ class Tasks:
     def in_background(self, job: Callable[[*Args], Awaitable[object]]) -> Callable[[*Args], None]:
         """Return an event handler that passes its arguments to ``job``, and runs it in the background."""
         return lambda *args: self.background(job, *args)
+
+    def batched(self, job: Callable[[], None], delay_s: Callable[[], float]) -> Callable[[object], None]:
+        """Return an event handler that runs ``job`` after a delay, once for all events that arrive in it."""
+        due = False
+
+        async def run_later() -> None:
+            nonlocal due
+            await trio.sleep(delay_s())
+            due = False
+            job()
+
+        def handle(_: object) -> None:
+            nonlocal due
+            if self.running and not due:
+                due = True
+                self.spawn(run_later)
+
+        return handle

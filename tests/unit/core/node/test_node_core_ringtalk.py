@@ -1,5 +1,7 @@
 """How one Node gets and gives the ring key, and what it does about an expelled host."""
 
+from unittest import mock
+
 import pytest
 from msgspec.structs import replace
 from node_peers import BOOT, OPERATORS_KEY, Among, address, expulsion, facts, host, member, record
@@ -60,6 +62,16 @@ def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_time
     assert here.events(RingChanged) == [RingChanged(Keyring((FIRST, maker.key)), False)]
     here.greeted(1)
     assert here.run(1) == []
+
+
+def test_asking_again_for_a_new_key_does_not_list_all_addresses_once_for_each_member():
+    here = Among(*range(1, 50))
+    here.news(1, here.peer(1).keys.rotate(here.now, 77))
+    exchange = here.node.key_exchange
+    exchange._addresses = listings = mock.Mock(wraps=exchange._addresses)
+    asked = [kind for _, kind in here.run(0.25)]
+    assert asked == [Type.KEY_ASK] * 2
+    assert listings.call_count <= 1 + len(asked)
 
 
 def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_greeted_under_it():

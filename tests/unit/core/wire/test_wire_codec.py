@@ -51,6 +51,7 @@ from meshd.model import (
     Subnet,
     Version,
 )
+from tests.support.crowd import absent_member
 
 A = bytes(range(16))
 B = bytes(range(16, 32))
@@ -551,3 +552,9 @@ def test_a_ping_with_a_field_of_a_later_version_has_the_same_limits_as_any_messa
     else:
         with pytest.raises(WireError):
             decode_messages(data)
+
+
+def test_the_records_of_different_members_share_one_list_of_capabilities():
+    one, other = (decode_item(encode_item(absent_member(number))).body for number in (1, 2))
+    assert one.features
+    assert one.features is other.features
