@@ -55,6 +55,7 @@ def _pretty(document: bytes) -> str:
 
 async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
     """Return the files of these hosts, by host name. A host that does not answer gets only an error.txt."""
+    queries.check_survey_size(hosts, "reports", "on each host of interest, run: meshctl report FILE")
     answers, errors = await queries.ask_all(cluster, hosts, QUERY, None)
     answers |= {host: {"error.txt": f"{why}\n"} for host, why in errors.items()}
     return {cluster.host_name(host): files for host, files in answers.items()}

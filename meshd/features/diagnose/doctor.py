@@ -224,7 +224,8 @@ async def examine(doctor: Doctor) -> list[Finding]:
 
 
 async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
-    """Run the checks on each of the ``wanted`` hosts."""
+    """Run the checks on each of the ``wanted`` hosts. Raises BadRequest if they are too many."""
+    queries.check_survey_size(wanted, "check results", "to check one host: meshctl doctor --host HOST")
     found, errors = await queries.ask_all(cluster, wanted, EXAMINE, None)
     for host, error in errors.items():
         found[host] = [Finding("daemon", FAIL, error, shell.meshctl("ping", cluster.host_name(host)))]

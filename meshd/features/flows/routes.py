@@ -31,12 +31,16 @@ PARAMETERS = (
 async def _list_flows(cluster: Cluster, call: Call) -> Flows:
     """List the connections of all hosts' endpoints by caller, callee and port."""
     filters, valid = _filters(cluster, call)
+    hosts = {cluster.me, *cluster.members} - cluster.gone()
+    if not filters:
+        queries.check_survey_size(
+            cluster.alive(), "unfiltered flows", "select some with --network, --project or --endpoint"
+        )
     question = Question(filters, expand := call.switch("expand"))
     ended = [(each, stopped_end(each, expand=expand)) for each in (await stopped.collect(cluster)).containers]
     question = replace(
         question, stopped=[each for each, end in ended if question.matched_by(end)][:STOPPED_MAX]
     )
-    hosts = {cluster.me, *cluster.members} - cluster.gone()
     answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
     reports = [answers[host] for host in sorted(answers)]
     warnings = {

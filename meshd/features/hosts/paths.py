@@ -82,7 +82,8 @@ async def own_measurements(tables: Tables, node: Node, prober: Prober, _: None) 
 
 
 async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
-    """Collect the measurements of the paths between every two of ``hosts``."""
+    """Collect the measurements of the paths between every two of ``hosts``. Raises BadRequest."""
+    queries.check_survey_size(hosts, "path measurements", "to test one path: meshctl ping HOST")
     told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]
     rows, flaws, relayed = [], [], []

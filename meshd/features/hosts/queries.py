@@ -4,10 +4,10 @@ Except for `token revoke` and `endpoint drain`, queries change nothing. They use
 members, so any user who may read one host's API can read every host's.
 
 A query waits for a free stream, and its timeout starts when it has one. So a larger cluster makes a command
-take longer, but does not make it fail.
+take longer, but does not make it fail. Only commands whose answers are large have a limit (SURVEYED_MAX).
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from meshd import messages
-from meshd.errors import MeshdError, Unavailable
+from meshd.errors import BadRequest, MeshdError, Unavailable
 from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
@@ -31,6 +31,8 @@ K = TypeVar("K")
 # The queries that one command has open. This is a fraction of the daemon's limit (Locks.query_streams),
 # because the daemon may need to send queries in order to answer one.
 QUERIES_AT_ONCE = 32
+# The most hosts from which one command collects large answers, which this host must hold in memory together.
+SURVEYED_MAX = 1024
 TRANSIT_S = 1.0  # added to a query's timeout, so that the other host can report its own timeout
 
 
@@ -43,6 +45,16 @@ class Results(NamedTuple, Generic[K, Answer]):
 
     answers: dict[K, Answer]
     errors: dict[K, str]  # why there is no answer
+
+
+def check_survey_size(hosts: Sized, what: str, hint: str) -> None:
+    """Raise BadRequest if there are too many ``hosts`` to collect a large answer (``what``) from each."""
+    if len(hosts) > SURVEYED_MAX:
+        raise BadRequest(
+            f"{what} can be collected from at most {SURVEYED_MAX:,} hosts at once, and this cluster has "
+            f"{len(hosts):,}; no host was asked",
+            hint,
+        )
 
 
 async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:

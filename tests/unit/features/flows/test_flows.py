@@ -10,6 +10,7 @@ from meshd.core.plan import elements, names
 from meshd.errors import BadRequest, NotFound
 from meshd.features.flows import merge, report, routes, tracked
 from meshd.features.flows.shapes import FlowTotal, Party, Row
+from meshd.features.hosts import queries
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S, IDLE_S, SETS
 from meshd.system.http.route import Call
 from tests.support.stopping import Container, docker_hosts
@@ -210,6 +211,14 @@ async def test_a_host_that_is_down_is_named_and_may_have_the_wanted_endpoint(sit
     assert pairs(found) == ["wiki/app > wiki/db"]
     assert "host2 are missing" in found.warnings[0]
     assert "no endpoint 'cache'" in (await flows_on(site.third, endpoint="cache")).warnings[1]
+
+
+async def test_a_cluster_of_too_many_hosts_lists_flows_only_with_a_filter(site, sets, monkeypatch):
+    monkeypatch.setattr(queries, "SURVEYED_MAX", 2)
+    sets.connect(site.app, site.db)
+    with pytest.raises(BadRequest, match="at most 2 hosts"):
+        await flows_on(site.third)
+    assert pairs(await flows_on(site.third, project="wiki")) == ["wiki/app > wiki/db"]
 
 
 async def test_hosts_without_their_table_say_so(site, monkeypatch):
