@@ -75,7 +75,7 @@ def test_notes_that_no_event_crosses_off_are_dropped_at_a_limit_and_crossed_off_
     assert taken(own_events, *notes) == [False] * 4 + [True] * 2
 
 
-def test_what_devices_that_are_gone_left_behind_is_no_memory(monkeypatch):
+def test_the_sets_of_events_that_have_arrived_are_freed(monkeypatch):
     monkeypatch.setattr(module, "_SORTS_MAX", 4)
     own_events = OwnEvents()
     own_events.has_listener = True
@@ -85,7 +85,7 @@ def test_what_devices_that_are_gone_left_behind_is_no_memory(monkeypatch):
         note = ("self", True, index, MACS[0], 100)
         own_events.expect_entry(note)
         assert own_events.take_entry(note)
-    assert len(own_events._rows) <= 4
+    assert sum(map(len, own_events._rows.values())) <= 4
     assert own_events.take_entry(kept)
 
 

@@ -132,6 +132,18 @@ def test_what_is_told_of_a_grant_of_ours_is_not_read_before_the_grant_is_done(ho
     assert not any(read_at_work)
 
 
+def test_events_that_never_came_are_not_expected_once_their_device_is_deleted(host):
+    own_events = host.kernel._own_events
+    index = host.call(socket.if_nametoindex, VXLAN)
+
+    def delete_after_a_write_without_event():
+        own_events.expect_entry(("self", True, index, bytes(6), None))
+        subprocess.run(["ip", "link", "del", VXLAN], check=True)
+
+    observe(host, delete_after_a_write_without_event)
+    assert index not in own_events._rows
+
+
 OTHERS = {
     "bridge fdb add 02:00:00:00:00:77 dev {vxlan} master static": [("fdb", VXLAN, False)],
     "bridge fdb del {remote} dev {vxlan} self": [("fdb", VXLAN, True)],

@@ -5,7 +5,6 @@ pyroute2.
 """
 
 import errno
-import functools
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple, cast
@@ -66,8 +65,6 @@ MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
 IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _MODES = {"macvlan": MACVLAN_MODES, "macvtap": MACVLAN_MODES, "ipvlan": IPVLAN_MODES, "ipvtap": IPVLAN_MODES}
 IFLA_MODE = 1  # IFLA_MACVLAN_MODE and IFLA_IPVLAN_MODE
-DEVICES_KEPT = 4096
-"""The size of the cache of parsed devices. Most devices' messages are identical from one dump to the next."""
 
 
 class LinkInfo(NamedTuple):
@@ -200,7 +197,8 @@ def find(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
     return next((seen for seen in devices if name == seen.name or name in seen.altnames), None)
 
 
-_parse_again = functools.lru_cache(DEVICES_KEPT)(parse_body)
+# The devices of the latest complete dump, by their messages, most of which recur unchanged in the next dump.
+_parsed: dict[bytes, LinkInfo] = {}
 
 
 def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
@@ -211,8 +209,11 @@ def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
     interrupted.
     """
     chunks = link.dump(request or dump_request(), settled=False)
-    found = map(_parse_again, frames.messages(chunks, RTM_NEWLINK))
-    return [*{seen.ifindex: seen for seen in found}.values()]
+    found = {body: _parsed.get(body) or parse_body(body) for body in frames.messages(chunks, RTM_NEWLINK)}
+    if not request:
+        _parsed.clear()
+        _parsed.update(found)
+    return [*{seen.ifindex: seen for seen in found.values()}.values()]
 
 
 def alias_bytes(head: str) -> bytes:

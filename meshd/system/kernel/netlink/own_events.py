@@ -4,9 +4,10 @@ Most netlink events identify their originator in nlmsg_pid. The events for FDB e
 IPv6 addresses and most device changes do not. So before each such change we store a note that its event is
 expected, and the matching event removes the note.
 
-If an identical entry already existed, no event arrives and the note stays. That is harmless: the note can
-only hide an event that reports the value that we wrote. One change to a device causes several events. They
-all count as ours until the device reaches the state that we asked for, but for at most ECHO_DEVICE_S.
+If an identical entry already existed, no event arrives and the note stays until its device is deleted. That
+is harmless: the note can only hide an event that reports the value that we wrote. One change to a device
+causes several events. They all count as ours until the device reaches the state that we asked for, but for at
+most ECHO_DEVICE_S.
 
 The worker thread adds notes and the event loop's thread removes them. Both use only atomic operations on a
 set or dict. Notes for similar entries share one set, so each of 100,000 entries costs only its MAC.
@@ -55,7 +56,8 @@ class OwnEvents:
 
         It takes the device's ifindex, or 0 to stop dropping events.
         """
-        self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
+        self._rows: dict[int, dict[tuple[str, bool, Lead], set[bytes]]] = {}  # by ifindex
+        self._sorts = 0  # the number of sets in ``_rows``, counting those dropped since the last cleanup
         # ``_expected_count`` counts the events that we have expected, and ``_matched_count`` those that have
         # arrived. The worker thread increments the first, and the event loop the second.
         self._expected_count = self._matched_count = 0
@@ -117,16 +119,29 @@ class OwnEvents:
             return
         if self._expected_count - self._matched_count >= ECHOES_MAX:
             self._rows, self._expected_count, self._matched_count = {}, 0, 0
-        filed = sort, put, index, lead
-        noted = self._rows.get(filed)
+        on_device, filed = self._rows.setdefault(index, {}), (sort, put, lead)
+        noted = on_device.get(filed)
         if noted is None:
-            if len(self._rows) >= self._sorts_max:
-                self._rows = {each: left for each, left in self._rows.items() if left}
-                self._sorts_max = max(_SORTS_MAX, 2 * len(self._rows))
-            noted = self._rows[filed] = set()
+            if self._sorts >= self._sorts_max:
+                self._drop_empty_sets()
+            noted = on_device[filed] = set()
+            self._sorts += 1
         before = len(noted)
         noted.update(addresses)
         self._expected_count += len(noted) - before
+
+    def _drop_empty_sets(self) -> None:
+        self._sorts = 0
+        for on_device in [*self._rows.values()]:
+            for filed in [each for each, left in on_device.items() if not left]:
+                del on_device[filed]
+            self._sorts += len(on_device)
+        self._sorts_max = max(_SORTS_MAX, 2 * self._sorts)
+
+    def device_deleted(self, index: int) -> None:
+        """Stop expecting events for the FDB entries, neighbour entries and addresses of a deleted device."""
+        notes = [*self._rows.pop(index, {}).values()]
+        self._matched_count += sum(map(len, notes))
 
     def expect_run(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
@@ -145,7 +160,7 @@ class OwnEvents:
     def take_entry(self, note: RowNote) -> bool:
         """Return whether an FDB, neighbour or address event was expected, and if so stop expecting it."""
         sort, put, index, address, lead = note
-        noted = self._rows.get((sort, put, index, lead))
+        noted = self._rows.get(index, {}).get((sort, put, lead))
         if not noted or address not in noted:
             return False
         noted.discard(address)

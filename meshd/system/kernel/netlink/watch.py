@@ -317,7 +317,9 @@ class Watch:
             return None  # nothing changed, as in half of the events that an attach causes
         before = self._devices.pop(seen.ifindex, None)
         self._ours.discard(seen.ifindex)
-        if not gone:
+        if gone:
+            self._own_events.device_deleted(seen.ifindex)
+        else:
             self._devices[seen.ifindex] = seen
             if names.is_ours(seen.name):
                 self._ours.add(seen.ifindex)
