@@ -229,6 +229,13 @@ class World:
         host.tasks.start(self)
         return host
 
+    def restart(self, host):
+        """Replace a host by a new one that has loaded its records, and return the new one."""
+        own = (host.store.get(kind, host.me) for kind in (Kind.MEMBER, Kind.HOST))
+        restarted = self._host(*own, host.store.everything())
+        self.hosts[self.hosts.index(host)] = restarted
+        return restarted
+
     def start_soon(self, job, *args):
         if getattr(job, "__func__", None) is InstantStreams.sync:
             job(*args)

@@ -1,6 +1,5 @@
 """Describes how a container's interface must be configured: its addresses, routes and name server."""
 
-import functools
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 
@@ -9,7 +8,7 @@ import msgspec
 from meshd.core.plan.firewall import link_local
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.source_routing import Way, has_default_route
-from meshd.core.state.addresses.layout import NETWORKS_KEPT
+from meshd.core.state.addresses.layout import network_cache
 from meshd.core.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
 from meshd.model import Endpoint, Network, text_ip
 
@@ -53,7 +52,7 @@ class PlumbShape(msgspec.Struct, frozen=True):
     link_local: str = ""
 
 
-_prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
+_prefix = network_cache(ip_network)
 
 
 def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:

@@ -61,6 +61,7 @@ class NetworksFeature(Feature):
                 Job(ConflictWatch(cluster, cluster.alarms).check),
                 Job(OverlapWatch(cluster).check),
                 Job(partial(finish_removals, cluster, cluster.writer, cluster.node)),
+                Job(cluster.free_removed_networks),
                 Job(partial(ensure_bridge, cluster)),
             ],
         )

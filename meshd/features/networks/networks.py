@@ -1,7 +1,5 @@
 """Finds and creates networks. state/networks/request.py builds the record of a new one."""
 
-import functools
-
 import msgspec
 
 from meshd.core.plan import desired, recovered
@@ -11,7 +9,7 @@ from meshd.core.state import lookup
 from meshd.core.state.addresses.allocation import BlockView, blocks_view
 from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import NETWORKS_KEPT, Layout
+from meshd.core.state.addresses.layout import Layout, network_cache
 from meshd.core.state.networks.claims import Claims
 from meshd.core.state.networks.encrypted import OPTION
 from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
@@ -177,7 +175,7 @@ def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
     return _local_grant_book(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
-@functools.lru_cache(NETWORKS_KEPT)
+@network_cache
 def _local_grant_book(network: NetworkId, end: int, me: HostId) -> GrantBook:
     """Return grants that give this host all of a network's addresses. Do not modify the cached result."""
     book = GrantBook()

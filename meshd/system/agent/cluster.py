@@ -31,6 +31,9 @@ from meshd.core.node import (
 from meshd.core.plan import tunnel
 from meshd.core.plan.host.forwarding import Forwarding
 from meshd.core.plan.view import View
+from meshd.core.state.addresses.layout import clear_network_caches
+from meshd.core.state.addresses.singles import pseudo_network_id
+from meshd.core.state.dormant import CONTENTS, DormantFilter
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change, Store
 from meshd.core.swim.members import Member
@@ -64,6 +67,10 @@ from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.wireguard.tunnel import Wireguard
 
 log = structlog.get_logger()
+
+# The networks' caches are emptied after this many removals, or after as many as there are live networks if
+# that is more. So refilling them costs each removal the same, however many networks there are.
+REMOVALS_CACHED = 32
 
 
 class Drivers(NamedTuple):
@@ -121,6 +128,8 @@ class Cluster(LiveTables):
         self.alarms = Alarms(self._publish_alarm)
         self.activity = Activity(clock.now, self.alarms)
         self.hooks = Registry(self.activity.note)
+        self._dormant = DormantFilter(store, self.hooks.index)
+        self._removals_cached = 0  # the networks that were removed since the caches were last emptied
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
         self.lag = Lag()
@@ -146,10 +155,31 @@ class Cluster(LiveTables):
         """Register the features' hooks, then fill all lookup tables from the store."""
         for hooks in features:
             self._register(hooks)
-        for item in self.store.everything():
+        self._load(item for item in self.store.everything() if item.kind not in CONTENTS)
+        # Retire the removed networks first, so that no tables are built for their contents.
+        self._dormant.retire(self._has_users)
+        self._load(item for kind in CONTENTS for item in self.store.all(kind))
+
+    def _load(self, items: Iterable[Item]) -> None:
+        for item in items:
             change = Change(item.key, item, None)
             self.derive(change, self.started_at)
-            self.hooks.index(change)
+            self._dormant.index(change)
+
+    def free_removed_networks(self) -> None:
+        """Free the lookup tables and caches of removed networks. Their records stay. Call periodically."""
+        retired = self._dormant.retire(self._has_users)
+        self._dormant.unindex(retired)
+        live = {*self.claims, *map(pseudo_network_id, self.claims)}
+        self.grants.trim(live)
+        self.usage.trim(live)
+        self._removals_cached += len(retired)
+        if self._removals_cached >= max(REMOVALS_CACHED, len(self.claims)):
+            self._removals_cached = 0
+            clear_network_caches()
+
+    def _has_users(self, network: NetworkId) -> bool:
+        return bool(self.endpoints.hosts_on(network)) or self.locks.is_attaching(network)
 
     def add_hooks(self, hooks: Hooks) -> None:
         """Register more hooks after ``load``, and pass the live records to their ``index`` functions.
@@ -159,7 +189,7 @@ class Cluster(LiveTables):
         """
         self._register(hooks)
         for kind, index in hooks.index.items():
-            for item in self.store.live(kind):
+            for item in filter(self._dormant.visible, self.store.live(kind)):
                 index(Change(item.key, item, None))
 
     def _register(self, hooks: Hooks) -> None:
@@ -314,7 +344,7 @@ class Cluster(LiveTables):
 
     def _follow(self, change: Change, sender: HostId | None) -> None:
         self.derive(change, self.clock.now())
-        self.hooks.index(change)
+        self._dormant.index(change)
         self.hooks.on_record(change, sender)
 
     def _publish_alarm(self, kind: str, **fields: object) -> None:

@@ -123,6 +123,12 @@ class EventLog:
         name, id_, labels = network.name, text_id(network_id), network.labels
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
+    def grant_stored(self, grant: Grant) -> None:
+        """Check a grant for conflicts, unless its network is removed and so needs no address space."""
+        network = self._cluster.store.get(Kind.NETWORK, grant.network)
+        if network is None or not network.dead:
+            self.report_double_grants(grant.network)
+
     def report_double_grants(self, network_id: NetworkId) -> None:
         """Raise an alarm for each address range of the network that was granted to two owners.
 
@@ -232,7 +238,7 @@ def hooks(events: EventLog) -> Hooks:
 
     def grant_stored(change: Change) -> None:
         if isinstance(change.body, Grant):
-            events.report_double_grants(change.body.network)
+            events.grant_stored(change.body)
 
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(

@@ -64,6 +64,7 @@ class Hooks:
     """Maps a record kind to a function that updates the feature's lookup tables, and does nothing else.
 
     The function is called for each stored record at start-up, in any order, and then for each change.
+    The services, rules and isolations of a removed network are reported as gone (state/dormant.py).
     """
     on_record: Mapping[int, Callable[[Update], None]] = field(default_factory=dict)
     """Maps a record kind to a function that reacts to a changed record.

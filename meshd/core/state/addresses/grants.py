@@ -16,7 +16,7 @@ two such grants have overlapping subnets, both ranges are quarantined completely
 import bisect
 import hashlib
 import itertools
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import msgspec
 
@@ -155,10 +155,13 @@ class GrantBook:
 
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
-        self._children: dict[GrantId, list[GrantId]] = {}
+        self._waiting: dict[GrantId, list[GrantId]] = {}  # the undecided grants, by their parent's id
         # The valid grants whose ancestors are all known. A grant that is neither here nor in ``invalid`` is
         # waiting for its parent grant to arrive.
         self._held: set[GrantId] = set()
+        self._held_in: dict[NetworkId, list[GrantId]] = {}  # the same by network, parents before children
+        # A cache: each space is built from ``_held_in`` at its first use. Grants are never deleted, so most
+        # of them may belong to removed networks, which need no space.
         self._spaces: dict[NetworkId, _AddressSpace] = {}
         self._empty_space = _AddressSpace()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
@@ -187,7 +190,6 @@ class GrantBook:
         if grant_id(grant) != item.id:
             return False
         self._grants[item.id] = grant
-        self._children.setdefault(grant.parent, []).append(item.id)
         self._apply_with_descendants(item.id)
         return True
 
@@ -197,11 +199,15 @@ class GrantBook:
         Grants that passed on parts of the removed grant's block no longer have any effect.
         """
         grants, self._grants = self._grants, {}
-        for decided in (self._children, self._held, self._spaces, self.invalid):
+        for decided in (self._waiting, self._held, self._held_in, self._spaces, self.invalid):
             decided.clear()
         for other, grant in grants.items():
             if other != key:
                 self.add(grant_item(grant))
+
+    def trim(self, keep: Container[NetworkId]) -> None:
+        """Free the cached address spaces of all networks but ``keep``. No method's result changes."""
+        self._spaces = {network: space for network, space in self._spaces.items() if network in keep}
 
     def _apply_with_descendants(self, first: GrantId) -> None:
         """Validate and apply a grant, and then any of its descendants that were waiting for it."""
@@ -211,16 +217,19 @@ class GrantBook:
             grant = self._grants[key]
             why = self._why_invalid(grant)
             if why is None:
+                self._waiting.setdefault(grant.parent, []).append(key)
                 continue
             if why:
                 self.invalid[key] = why
             else:
                 self._held.add(key)
-                self._hold(key, grant)
-            undecided.extend(self._children.get(key, ()))
+                self._held_in.setdefault(grant.network, []).append(key)
+                if grant.network in self._spaces:
+                    self._hold(self._spaces[grant.network], key)
+            undecided.extend(self._waiting.pop(key, ()))
 
-    def _hold(self, key: GrantId, grant: Grant) -> None:
-        ground = self._spaces.setdefault(grant.network, _AddressSpace())
+    def _hold(self, ground: _AddressSpace, key: GrantId) -> None:
+        grant = self._grants[key]
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
         rivals = [other for other in others if added_subnets.overlap(grant, other)]
         ground.hold(key, grant)
@@ -277,7 +286,7 @@ class GrantBook:
         if not self.held(key):
             return False
         grant = self._grants[key]
-        spans = self._spaces[grant.network].spans
+        spans = self._space_of(grant.network).spans
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
@@ -285,7 +294,7 @@ class GrantBook:
 
         Returns () if the grant is invalid, or if a grant that it derives from has not arrived.
         """
-        return self._spaces[self._grants[key].network].chain[key] if self.held(key) else ()
+        return self._space_of(self._grants[key].network).chain[key] if self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
         """Return the hosts that must have a grant on disk before its owner may use it.
@@ -296,7 +305,7 @@ class GrantBook:
         grant = self._grants.get(key)
         if grant is None or grant.parent == NO_PARENT or not self.held(key):
             return frozenset()
-        ground = self._spaces[grant.network]
+        ground = self._space_of(grant.network)
         return frozenset({*ground.successors, *ground.chain[grant.parent]} - {grant.donor, grant.owner})
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
@@ -334,6 +343,10 @@ class GrantBook:
         return roots[-1] if roots else None
 
     def _space_of(self, network: NetworkId) -> _AddressSpace:
+        if network not in self._spaces and network in self._held_in:
+            self._spaces[network] = _AddressSpace()
+            for key in self._held_in[network]:
+                self._hold(self._spaces[network], key)
         return self._spaces.get(network, self._empty_space)
 
     def _roots(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
@@ -355,9 +368,9 @@ class GrantBook:
 
     def owned(self, network: NetworkId, host: HostId) -> list[Block]:
         """Return a host's blocks in ascending order, including those whose grant is not confirmed yet."""
-        ground = self._spaces.get(network)
-        if ground is None:
+        if network not in self._held_in:
             return []
+        ground = self._space_of(network)
         if host not in ground.owned:
             blocks = [
                 Block(start, end - start, key, len(ground.chain[key]) - 1)

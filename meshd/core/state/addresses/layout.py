@@ -8,10 +8,12 @@ indices, and the owner of an index owns its addresses. This module does not know
 are in use.
 """
 
+import functools
 import ipaddress
 import itertools
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -29,9 +31,26 @@ QUOTED_MAX_CHARS = 80
 
 
 NETWORKS_KEPT = 4096
-"""How many networks' layouts are cached. An attach needs the layout five times."""
+"""The size of the caches that have an entry per network. An attach needs a network's layout five times."""
+
+T = TypeVar("T")
 
 _built: dict[bytes, tuple[Network, "Layout"]] = {}
+_cache_clearers: list[Callable[[], None]] = [_built.clear]
+
+
+def network_cache(function: Callable[..., T], size: int = NETWORKS_KEPT) -> Callable[..., T]:
+    """Cache a function of a network's id or subnet, until the next ``clear_network_caches``."""
+    cached = functools.lru_cache(size)(function)
+    _cache_clearers.append(cached.cache_clear)
+    return cached
+
+
+def clear_network_caches() -> None:
+    """Empty the caches of all networks, to free the entries of removed ones."""
+    for clear in _cache_clearers:
+        clear()
+
 
 BARE = {4: 1 << 8, 6: 1 << 16}
 """By IP version, the distance between two addresses that end in .0 (IPv4) or :0 (IPv6). An endpoint gets such

@@ -10,13 +10,12 @@ Before a single address is used, its index is *split*: the owner permanently gra
 is not a host. So no host, even one running an earlier version, ever allocates the address through its index.
 """
 
-import functools
 import hashlib
 
 import msgspec
 
 from meshd.core.state.addresses.grants import GrantBook, GrantId, grant_item
-from meshd.core.state.addresses.layout import IndexSpace, Layout, parse_address
+from meshd.core.state.addresses.layout import IndexSpace, Layout, network_cache, parse_address
 from meshd.model import ID_BYTES, NO_PARENT, Endpoint, Grant, HostId, Item, NetworkId
 
 PLACE_BITS = 62
@@ -46,7 +45,7 @@ class SingleSpace(IndexSpace, frozen=True):
         return self.address_text
 
 
-@functools.lru_cache(4096)
+@network_cache
 def pseudo_network_id(network: NetworkId) -> NetworkId:
     """Return the pseudo network id under which a network's unpaired addresses are granted.
 

@@ -6,6 +6,7 @@ before this daemon started, its release time is when the tombstone was loaded.
 
 from bisect import bisect_left, insort
 from collections import defaultdict
+from collections.abc import Container
 
 from meshd.config import COOLDOWN_S
 from meshd.core.state.addresses.singles import occupied_indices, tombstone_index
@@ -94,6 +95,12 @@ class Usage:
     def of(self, network: NetworkId) -> NetworkUse:
         """Return one network's usage. The caller must not modify it."""
         return self._networks.get(network, self._empty)
+
+    def trim(self, keep: Container[NetworkId]) -> None:
+        """Drop the usage of all networks but ``keep``, unless a record or reservation refers to it."""
+        for network, use in list(self._networks.items()):
+            if network not in keep and not (use.holders or use.former or use.kept):
+                del self._networks[network]
 
     def observe(self, item: Item, now: float) -> None:
         """Apply an ENDPOINT or LOCAL_ENDPOINT record that the store has accepted. Ignores other kinds."""

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from meshd.core.state.addresses.layout import Prefix
+from meshd.core.state.addresses.layout import Prefix, network_cache
 
 
 class UsedPrefix(NamedTuple):
@@ -46,7 +46,8 @@ class Prefixes:
         if len(users) == 1:
             insort(self._first[version], (first, length))
             self._lengths[version][length] += 1
-            _merge_range(self._used_ranges[version], first, first + taken.prefix.num_addresses)
+            if version not in self._removed:
+                _merge_range(self._used_ranges[version], first, first + taken.prefix.num_addresses)
 
     def remove(self, taken: UsedPrefix) -> None:
         """Undo ``add``."""
@@ -124,7 +125,7 @@ def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
     return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
 
 
-@functools.lru_cache(maxsize=1 << 14)  # cached because each new network needs all hosts' routes parsed
+@functools.partial(network_cache, size=1 << 14)  # each new network needs all hosts' routes parsed
 def _prefix(text: str) -> Prefix | None:
     try:
         return ipaddress.ip_network(text, strict=False)

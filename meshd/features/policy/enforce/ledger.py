@@ -49,6 +49,8 @@ class Ledger(Ruleset):
         if len(entries) > ENTRIES_MAX:
             changed.append(next(each for each, element in entries.items() if element.set == "removed"))
             del entries[changed[-1]]
+        if not entries:
+            del self._entries[body.network]
         if not is_rule:
             self.put(("lost", body.network), {})
         self._note(body.network, changed)
@@ -90,7 +92,7 @@ class Ledger(Ruleset):
     def _flush(self) -> None:
         stale, self._stale = self._stale, set()
         for network, id_ in stale:
-            element = self._entries[network].get(id_) if network in self._networks else None
+            element = self._entries.get(network, {}).get(id_) if network in self._networks else None
             self.put(id_, {} if element is None else {element: b""})
 
 

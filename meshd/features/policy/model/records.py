@@ -11,6 +11,7 @@ and a host ignores the tombstone until it has them all.
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -88,8 +89,10 @@ class Policies:
         self.listeners: list[Callable[[Update], None]] = []
         """Called after each change that affects what is allowed."""
         self.networks: dict[NetworkId, Policy] = {}
-        """The policy of each network that has, or once had, a rule, an isolation or a service."""
+        """The policy of each network that has a rule, a service, or an isolation or its tombstone."""
         self._isolations: dict[NetworkId, dict[bytes, Item]] = {}  # isolation records and their tombstones
+        # An empty policy leaves ``networks``, but a caller that still has the object must see later changes.
+        self._referenced: WeakValueDictionary[NetworkId, Policy] = WeakValueDictionary()
 
     def of(self, network: NetworkId) -> Policy:
         """Return a network's policy, which is empty if it has none."""
@@ -116,16 +119,26 @@ class Policies:
             changed = _rejecting(now) != _rejecting(policy.isolations)
             policy.set_isolations(now)
             self._notify(Update(body.network, isolations=changed))
+            if not items:
+                del self._isolations[body.network]
+        if isinstance(body, Entry):
+            self._drop_if_empty(body.network)
 
     def put_service(self, network: NetworkId, name: str, service: Served | None) -> None:
         """Apply a change of a service. ``service`` is None if it was removed."""
         policy = self._policy(network)
         if policy.services.get(name) != service:
             self._notify(Update(network, policy.put_service(name, service), service=name))
+        self._drop_if_empty(network)
+
+    def _drop_if_empty(self, network: NetworkId) -> None:
+        policy = self.networks[network]
+        if not (policy.rules or policy.services or network in self._isolations):
+            del self.networks[network]
 
     def _policy(self, network: NetworkId) -> Policy:
         if network not in self.networks:
-            self.networks[network] = Policy()
+            self.networks[network] = self._referenced.setdefault(network, Policy())
         return self.networks[network]
 
     def _notify(self, update: Update) -> None:

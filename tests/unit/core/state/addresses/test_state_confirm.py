@@ -428,6 +428,7 @@ def test_a_grant_that_is_confirmed_does_not_hasten_the_next_question_about_anoth
 def test_nothing_is_kept_of_the_questions_about_a_confirmed_grant():
     book = book_of(GENESIS, TO_B)
     waiting = watched(B, book, TO_B)
+    assert D in waiting.missing(grant_id(TO_B), ())
     before = sys.getrefcount(D)
     waiting.due(0.0, {D}, ())
     waiting.take_confirmed({D, E})

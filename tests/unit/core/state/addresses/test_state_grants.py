@@ -92,6 +92,23 @@ def test_books_that_saw_all_grants_agree_in_whatever_order_they_came(grants, rng
 
 
 @given(grant_sets(), st.randoms(use_true_random=False))
+def test_a_book_that_is_trimmed_between_grants_gives_the_same_answers(grants, rng):
+    def answers(book):
+        owned = [book.owned(NET, host) for host in (A, B, C, D)]
+        chains = [book.chain(grant_id(grant)) for grant in grants]
+        return [*book.blocks(NET)], book.quarantined(NET), owned, chains
+
+    rng.shuffle(grants)
+    kept, trimmed = GrantBook(), GrantBook()
+    for grant in grants:
+        kept.add(grant_item(grant))
+        trimmed.add(grant_item(grant))
+        assert answers(trimmed) == answers(kept)
+        trimmed.trim(keep=())
+        assert not trimmed._spaces
+
+
+@given(grant_sets(), st.randoms(use_true_random=False))
 def test_what_is_invalid_does_not_depend_on_the_order(grants, rng):
     first = book_of(*grants).invalid
     rng.shuffle(grants)

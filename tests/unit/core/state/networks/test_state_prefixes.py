@@ -102,3 +102,12 @@ def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_
     for text in ("10.0.0.0/24", "10.0.1.0/24"):
         taken.remove(UsedPrefix(net(text), text))
     assert {taken.overlapping(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}
+
+
+def test_prefixes_that_were_added_and_removed_leave_no_ranges():
+    taken = Prefixes()
+    for number in range(0, 100, 2):
+        used = UsedPrefix(net(f"10.{number}.0.0/16"), "network")
+        taken.add(used)
+        taken.remove(used)
+    assert len(taken._used_ranges[4]) <= 1
