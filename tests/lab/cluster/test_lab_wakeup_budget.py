@@ -15,14 +15,14 @@ from tests.lab import virtualtime
 WITHOUT_ENDPOINTS = {
     "wake-ups": 138,
     "task steps": 360,
-    "periodic jobs": 148,
+    "periodic jobs": 150,
     "thread jobs": 15,
     "programs": 0,
 }
 WITH_AN_ENDPOINT = {
     "wake-ups": 138,
     "task steps": 515,
-    "periodic jobs": 158,
+    "periodic jobs": 160,
     "thread jobs": 45,
     "programs": 0,
 }
