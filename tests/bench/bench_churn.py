@@ -58,9 +58,9 @@ class Site:
             host.json("attach", KEPT, "--netns", f"/run/netns/{namespace}", "--name", host.name)
         self._spare = f"/run/netns/{lab.container('spare')}"
 
-    def call(self, method: str, path: str, body: object = None, host: Host | None = None) -> Any:
-        """Call the API of ``host``, by default of host1."""
-        api = Unix((host or self.one).socket)
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        """Call host1's API."""
+        api = Unix(self.one.socket)
         try:
             return api.call(method, f"/v1/{path}", body)
         finally:
@@ -87,7 +87,7 @@ class Site:
         self._remove(name)
 
     def project(self, number: int) -> None:
-        """the same with a service, an isolation and a rule"""
+        """overlay network with containers, service and policy"""
         name = f"net{number}"
         self.call("POST", "networks", {"name": name})
         self.call("POST", "services", {"network": name, "name": "web", "ports": ["80"]})
@@ -124,8 +124,9 @@ class Site:
         engine.well("NetworkDriver.DeleteNetwork", {"NetworkID": engine.network})
 
     def cni(self, number: int) -> None:
-        """network through CNI, two containers"""
+        """overlay network, two containers through CNI"""
         runtime = Runtime(self.one, f"net{number}")
+        self.call("POST", "networks", {"name": runtime.name})
         for container in (new_id(), new_id()):
             runtime.add(container, self._spare)
             runtime.delete(container)
