@@ -680,6 +680,10 @@ class Node:
             if accepted is None:
                 return
             item = accepted
+        # A host that is still joining has only its disk to go by, and so believes its peers.
+        may_doubt = item.kind == Kind.MEMBER and source is not None and self.anti_entropy.joined
+        if may_doubt and self.swim.hold_if_doubtful(item, now):
+            return
         self.merge(item, source, now, flood=flood)
 
     def _is_refutable(self, item: Item, source: HostId | None, now: float) -> bool:

@@ -94,6 +94,14 @@ class Swim:
         else:
             self._others.apply_record(item, now, quiet=True)
 
+    def hold_if_doubtful(self, item: Item, now: float) -> bool:
+        """Return whether a valid MEMBER record from a peer must not be stored yet (verdicts.py).
+
+        If such a record turns out to be true, take_items returns it later.
+        """
+        self._handle_pause(now)
+        return self._others.hold_if_doubtful(item, now)
+
     def observe(self, item: Item, now: float) -> None:
         """Process a MEMBER record about any host, which the store has just accepted."""
         self._handle_pause(now)

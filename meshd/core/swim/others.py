@@ -10,8 +10,13 @@ from meshd.core.swim.members import PARTICIPATES, Member, Roster, State, is_vali
 from meshd.core.swim.outbox import Outbox
 from meshd.core.swim.probe import Prober
 from meshd.core.swim.suspicion import Suspicion, Suspicions, wanted_confirmations
+from meshd.core.swim.verdicts import HeldVerdicts, is_credible
 from meshd.messages import Restarting, Suspect
 from meshd.model import HostId, Item, Kind, Rank, Version
+
+# How often this host repeats its own suspicions to the suspects. A suspicion can outlast the partition that
+# caused it, and the suspect has then never heard of it.
+REMIND_INTERVAL_S = 1.0
 
 _NEWS: Mapping[State, type[events.MemberAlive | events.MemberFailed | events.MemberLeft]] = {
     State.ALIVE: events.MemberAlive,
@@ -29,24 +34,55 @@ class PeerStates:
         self._health = health
         self._outbox = out
         self._suspicions = Suspicions()
+        self._verdicts = HeldVerdicts(roster, health.overload, out)
+        self._remind_at = math.inf
 
     def deadline(self) -> float:
-        """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""
-        return self._suspicions.next_expiry(self._confirmations_needed()) if self._suspicions else math.inf
+        """Return when ``tick`` is due, in monotonic seconds; inf if nothing is pending."""
+        expiry = self._suspicions.next_expiry(self._confirmations_needed()) if self._suspicions else math.inf
+        return min(self._verdicts.deadline, self._remind_at, expiry)
 
     def extend_suspicions(self, by_s: float) -> None:
         """Extend all suspicions by the time for which this host was paused."""
         self._suspicions.extend(by_s)
 
     def tick(self, now: float) -> None:
-        """Declare the members whose suspicion has expired to be failed."""
+        """Declare the members whose suspicion has expired to be failed, and follow up the held verdicts."""
+        if now >= self._verdicts.deadline:
+            silent, believed = self._verdicts.tick(now)
+            for member in silent:
+                self.accuse(member, self._roster.me, self._health.scale, None, now)
+            for verdict in believed:
+                self._declare_failed(verdict, now)
         if self._suspicions:
             self._suspicions.stretch(self._health.overload.slowdown)
         while self._suspicions and (due := self._suspicions.due(now, self._confirmations_needed())):
             for host in due:
-                verdict = self._roster.members[host].item(Rank.FAILED)
-                self._outbox.items.append(verdict)
-                self.apply_record(verdict, now)
+                self._declare_failed(self._roster.members[host].item(Rank.FAILED), now)
+        if now >= self._remind_at:
+            self._remind_at = math.inf
+            for host in self._suspicions.accused_by(self._roster.me):
+                self._notify_suspect(self._roster.members[host], now)
+
+    def _notify_suspect(self, member: Member, now: float) -> None:
+        """Send this host's suspicion to the suspect, so that it can refute it even if gossip misses it."""
+        claim = Suspect(member.id, member.incarnation, self._roster.me, member.facts)
+        self._outbox.sends.append((member.id, claim))
+        self._remind_at = min(self._remind_at, now + REMIND_INTERVAL_S)
+
+    def _declare_failed(self, verdict: Item, now: float) -> None:
+        self._outbox.items.append(verdict)
+        self.apply_record(verdict, now)
+
+    def hold_if_doubtful(self, item: Item, now: float) -> bool:
+        """Hold a peer's MEMBER record if it is a verdict that the accused should answer first."""
+        if item.version.counter != Rank.FAILED or item.id == self._roster.me:
+            return False
+        accused = self._roster.members.get(item.id)
+        if accused is None or item.version <= accused.version or is_credible(accused, now):
+            return False
+        self._verdicts.hold(item, now)
+        return True
 
     def apply_record(self, item: Item, now: float, *, quiet: bool = False) -> None:
         """Apply a MEMBER record about another host if it is newer, and emit events for the changes."""
@@ -104,10 +140,8 @@ class PeerStates:
         self._suspicions.invalidate_deadline()
         claim = Suspect(member.id, member.incarnation, accuser, member.facts)
         self._outbox.flood.append((claim, source))
-        # Also notify the suspected host directly, so that it can refute the suspicion even if gossip does not
-        # reach it.
         if accuser == self._roster.me:
-            self._outbox.sends.append((member.id, claim))
+            self._notify_suspect(member, now)
 
     def handle_restart(self, sender: HostId, message: Restarting, now: float) -> None:
         """Process a host's announcement that it is restarting and should not be suspected."""

@@ -84,6 +84,10 @@ class Suspicions:
         if self._by_host.pop(host, None) is not None:
             self._next_expiry = None
 
+    def accused_by(self, accuser: HostId) -> list[HostId]:
+        """Return the suspects that ``accuser`` has accused."""
+        return [host for host, suspicion in self._by_host.items() if accuser in suspicion.accusers]
+
     def invalidate_deadline(self) -> None:
         """Drop the cached deadline. Call this after adding an accuser, which shortens a suspicion."""
         self._next_expiry = None
