@@ -38,6 +38,7 @@ __all__ = ["cluster"]
 pytestmark = pytest.mark.usefixtures("inline_threads")
 ID, RED, BLUE = b"e" * 16, b"r" * 16, Network("blue", "overlay", (SUBNET,), 7)
 EVERYTHING = (None, None)
+BATCHED_S = 0.1  # by then, the check that follows a member's event has run
 
 
 @pytest.fixture
@@ -133,21 +134,25 @@ async def test_a_host_that_is_forgotten_keeps_its_own_facts(cluster, told):
     assert cluster.draining
 
 
-async def test_rows_of_a_host_go_after_hours_of_failure_unless_this_one_is_alone(cluster, told, mock_clock):
+async def test_rows_of_a_host_go_after_hours_of_failure_unless_this_one_is_alone(
+    cluster, told, autojump_clock
+):
     hear(cluster, member(PEER, Rank.FAILED), member(ID, Rank.LEFT), member(OTHER))
-    mock_clock.jump(3599)
+    await trio.sleep(BATCHED_S)
+    autojump_clock.jump(3599)
     cluster.use(parse("[gossip]\nfailed_rows_age_h = 1", "f"))
     cluster.features.hosts.expiry.check()
     assert (cluster.features.hosts.expiry.failed_since, cluster.view().long_failed, told) == (
-        {PEER: 0.0},
+        {PEER: pytest.approx(0.0, abs=BATCHED_S)},
         set(),
         [],
     )
-    mock_clock.jump(1)
+    autojump_clock.jump(1)
     for _ in range(2):
         cluster.features.hosts.expiry.check()
     assert (cluster.view().long_failed, told.take()) == ({PEER}, [EVERYTHING])
     hear(cluster, member(OTHER, Rank.FAILED))
+    await trio.sleep(BATCHED_S)
     assert (cluster.view().long_failed, told) == (set(), [EVERYTHING])
     assert events(cluster, "member-alive", "member-failed", "member-left") == [
         {"kind": "rows-aged", "host": "p", "id": PEER.hex()}
@@ -310,11 +315,12 @@ async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(
     assert cluster.hosts[ME] == raised
 
 
-async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, mock_clock):
+async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, autojump_clock):
     hear(cluster, member(OTHER))
     for failed in ((RED, ID, PEER, b"a" * 16, b"z" * 16), (NET,)):
         hear(cluster, *(member(host, Rank.FAILED) for host in failed))
-        mock_clock.jump(72 * 3600)
+        await trio.sleep(BATCHED_S)
+        autojump_clock.jump(72 * 3600)
         cluster.features.hosts.expiry.check()
     aged = [event["id"] for event in events(cluster) if event["kind"] == "rows-aged"]
     assert aged == [host.hex() for host in (b"a" * 16, ID, PEER, RED, b"z" * 16, NET)]
