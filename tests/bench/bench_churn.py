@@ -8,7 +8,7 @@ Each kind gets a new cluster of two hosts. host1 creates and removes the objects
 ``restarted``  the same after a restart, when the daemon has loaded the remaining records from disk
 ``disk``       the size of these records in a snapshot
 
-The kinds ``client`` and ``host`` use hosts in memory, and give the growth of the Python heap instead.
+The kinds ``client`` and ``host`` use one host in memory, and give the growth of the Python heap instead.
 """
 
 import argparse
@@ -24,6 +24,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+import structlog
 import trio
 from bench_limits import attach, lab_of
 from benchlib import Unix, resident_mb
@@ -183,8 +184,8 @@ ON_DAEMONS = (
     "overlay", "project", "bridge", "docker", "cni", "endpoint", "service", "rule", "isolation", "token",
 )  # fmt: skip
 IN_MEMORY: dict[str, tuple[str, Callable[[World, int], Awaitable[object]]]] = {
-    "client": ("WireGuard client (hosts in memory)", churn.client),
-    "host": ("replaced host (hosts in memory)", churn.host),
+    "client": ("WireGuard client (a host in memory)", churn.client),
+    "host": ("replaced host (a host in memory)", churn.host),
 }
 
 
@@ -213,18 +214,18 @@ def on_daemons(kind: str, count: int) -> None:
 
 
 async def in_memory(kind: str, count: int) -> None:
-    """Print the row of a kind that runs on hosts in memory. The figure is the mean of both hosts."""
+    """Print the row of a kind that runs on a host in memory. A second host would share its records."""
     title, cycle = IN_MEMORY[kind]
-    world = World(2)
-    await made(world.hosts[0])
+    world = World(1)
+    (host,) = world.hosts
+    await made(host)
 
     async def heap_kb_after(numbers: range) -> float:
         for number in numbers:
             await cycle(world, number)
-        for host in world.hosts:
-            host.disk.batches.clear()
+        host.disk.batches.clear()
         gc.collect()
-        return tracemalloc.get_traced_memory()[0] / 1024 / len(world.hosts)
+        return tracemalloc.get_traced_memory()[0] / 1024
 
     tracemalloc.start()
     warm = await heap_kb_after(range(WARM_UP))
@@ -239,6 +240,7 @@ def main() -> None:
     parser.add_argument("kinds", nargs="*", choices=[*ON_DAEMONS, *IN_MEMORY, []])
     parser.add_argument("--count", type=int, default=2_000, help="objects of each kind")
     options = parser.parse_args()
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # hosts in memory would log to stdout
     print(f"load of this machine before: {os.getloadavg()[0] / (os.cpu_count() or 1):.1f} a core")
     print(
         f"{'kB per removed object, on host1 and host2':<52} {'running':>13}   {'restarted':>13}   {'disk':>13}"
