@@ -156,10 +156,9 @@ class GrantBook:
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
         self._waiting: dict[GrantId, list[GrantId]] = {}  # the undecided grants, by their parent's id
-        # The valid grants whose ancestors are all known. A grant that is neither here nor in ``invalid`` is
-        # waiting for its parent grant to arrive.
-        self._held: set[GrantId] = set()
-        self._held_in: dict[NetworkId, list[GrantId]] = {}  # the same by network, parents before children
+        self._undecided: set[GrantId] = set()  # the grants of which an ancestor has not arrived
+        # Each network's valid grants whose ancestors are all known, parents before children.
+        self._held_in: dict[NetworkId, list[GrantId]] = {}
         # A cache: each space is built from ``_held_in`` at its first use. Grants are never deleted, so most
         # of them may belong to removed networks, which need no space.
         self._spaces: dict[NetworkId, _AddressSpace] = {}
@@ -199,7 +198,7 @@ class GrantBook:
         Grants that passed on parts of the removed grant's block no longer have any effect.
         """
         grants, self._grants = self._grants, {}
-        for decided in (self._waiting, self._held, self._held_in, self._spaces, self.invalid):
+        for decided in (self._waiting, self._undecided, self._held_in, self._spaces, self.invalid):
             decided.clear()
         for other, grant in grants.items():
             if other != key:
@@ -217,12 +216,13 @@ class GrantBook:
             grant = self._grants[key]
             why = self._why_invalid(grant)
             if why is None:
+                self._undecided.add(key)
                 self._waiting.setdefault(grant.parent, []).append(key)
                 continue
+            self._undecided.discard(key)
             if why:
                 self.invalid[key] = why
             else:
-                self._held.add(key)
                 self._held_in.setdefault(grant.network, []).append(key)
                 if grant.network in self._spaces:
                     self._hold(self._spaces[grant.network], key)
@@ -256,7 +256,7 @@ class GrantBook:
             return "" if sound else "root grant not written by the network's creator"
         if grant.parent in self.invalid:
             return "its parent is invalid"
-        if grant.parent not in self._held:
+        if not self.held(grant.parent):
             return None
         parent = self._grants[grant.parent]
         if grant.network != parent.network:
@@ -279,7 +279,7 @@ class GrantBook:
 
     def held(self, key: GrantId) -> bool:
         """Return whether a grant is in force: it is valid, and all grants that it derives from are known."""
-        return key in self._held
+        return key in self._grants and key not in self._undecided and key not in self.invalid
 
     def is_uncontested(self, key: GrantId) -> bool:
         """Return whether a grant and its ancestors are valid, and none of its indices was granted twice."""
