@@ -5,8 +5,11 @@
 Each kind gets a new cluster of two hosts. host1 creates and removes the objects, and each has a new name.
 
 ``running``    the growth of a daemon's resident memory, divided by the number of objects
-``restarted``  the same after a restart, when the daemon has loaded the remaining records from disk
-``disk``       the size of these records in a snapshot
+``journal``    the same after a restart that replays the journal, which has all changes since the last compaction
+``snapshot``   the same after a restart that loads only the remaining records
+``disk``       the size of these records
+
+The store's history of replaced records has a fixed limit, so it is filled before the measurement.
 
 The kinds ``client`` and ``host`` use one host in memory, and give the growth of the Python heap instead.
 """
@@ -15,6 +18,7 @@ import argparse
 import gc
 import ipaddress
 import os
+import shutil
 import sys
 import time
 import tracemalloc
@@ -29,9 +33,11 @@ import trio
 from bench_limits import attach, lab_of
 from benchlib import Unix, resident_mb
 
+from meshctl.lab import daemon
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.namespaces.process import signals_raised
+from meshd.core.state.store import HISTORY_KEYS
 from meshd.core.wire.codec import encode_item
 from meshd.system.storage.bootcopy import replay
 from meshd.system.storage.journal import Journal
@@ -160,29 +166,45 @@ class Site:
         token = self.call("GET", "tokens")["tokens"][-1]
         self.call("DELETE", f"tokens/{token['id']}")
 
+    def fill_history(self) -> None:
+        """Create and remove empty networks until the store's history has reached its limit."""
+        for number in range(HISTORY_KEYS):
+            self.call("POST", "networks", {"name": f"old{number}"})
+            self.call("DELETE", f"networks/old{number}")
+
     def resident_kb(self) -> list[float]:
         """Return each daemon's resident memory, once it is idle."""
         time.sleep(QUIET_S)
         return [1024 * resident_mb(host.pid, "RssAnon") for host in self.lab.hosts]
 
-    def restart(self) -> list[float]:
-        """Restart both daemons, and return the size of each one's records in kB."""
+    def restart(self) -> None:
+        """Start both daemons, after stopping any that runs."""
+        for host in self.lab.hosts:
+            host.stop()
+            host.start()
+        for host in self.lab.hosts:
+            host.wait_alive(len(self.lab.hosts))
+
+    def compact(self) -> list[float]:
+        """Compact the journals and restart the daemons. Return the size of each host's records in kB."""
         sizes = []
         for host in self.lab.hosts:
             host.stop()
             journal = Journal(host.dir / "state")
-            items = replay(journal.load(), bytes(32)).everything()
-            sizes.append(sum(len(encode_item(item)) for item in items) / 1024)
+            store = replay(journal.load(), bytes(32))
+            sizes.append(sum(len(encode_item(item)) for item in store.everything()) / 1024)
+            journal.compact(store.snapshot())
             journal.close()
-            host.start()
-        for host in self.lab.hosts:
-            host.wait_alive(len(self.lab.hosts))
+            daemon.chown_to_daemon(host.dir / "state")
+            shutil.rmtree(host.dir / "run" / "state")  # this copy of the journal would be restored
+        self.restart()
         return sizes
 
 
 ON_DAEMONS = (
     "overlay", "project", "bridge", "docker", "cni", "endpoint", "service", "rule", "isolation", "token",
 )  # fmt: skip
+WITHOUT_HISTORY = ("bridge", "endpoint", "token")  # the store keeps no earlier versions of their records
 IN_MEMORY: dict[str, tuple[str, Callable[[World, int], Awaitable[object]]]] = {
     "client": ("WireGuard client (a host in memory)", churn.client),
     "host": ("replaced host (a host in memory)", churn.host),
@@ -199,8 +221,10 @@ def on_daemons(kind: str, count: int) -> None:
     with lab_of(2) as lab:
         site = Site(lab)
         cycle = getattr(site, kind)
-        cycle(0)  # so that both restarts load the code that this kind needs
-        disk = site.restart()
+        if kind not in WITHOUT_HISTORY:
+            site.fill_history()
+        cycle(0)  # so that every restart loads the code that this kind needs
+        disk = site.compact()
         started = site.resident_kb()
         for number in range(1, WARM_UP + 1):
             cycle(number)
@@ -208,9 +232,11 @@ def on_daemons(kind: str, count: int) -> None:
         for number in range(WARM_UP + 1, WARM_UP + count + 1):
             cycle(number)
         running = slopes(warm, site.resident_kb(), count)
-        stored = slopes(disk, site.restart(), WARM_UP + count)
-        restarted = slopes(started, site.resident_kb(), WARM_UP + count)
-        print(f"{cycle.__doc__:<52} {running}   {restarted}   {stored}", flush=True)
+        site.restart()
+        replayed = slopes(started, site.resident_kb(), WARM_UP + count)
+        stored = slopes(disk, site.compact(), WARM_UP + count)
+        loaded = slopes(started, site.resident_kb(), WARM_UP + count)
+        print(f"{cycle.__doc__:<52} {running}   {replayed}   {loaded}   {stored}", flush=True)
 
 
 async def in_memory(kind: str, count: int) -> None:
@@ -242,9 +268,8 @@ def main() -> None:
     options = parser.parse_args()
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # hosts in memory would log to stdout
     print(f"load of this machine before: {os.getloadavg()[0] / (os.cpu_count() or 1):.1f} a core")
-    print(
-        f"{'kB per removed object, on host1 and host2':<52} {'running':>13}   {'restarted':>13}   {'disk':>13}"
-    )
+    columns = "   ".join(f"{title:>13}" for title in ("running", "journal", "snapshot", "disk"))
+    print(f"{'kB per removed object, on host1 and host2':<52} {columns}")
     for kind in options.kinds or [*ON_DAEMONS, *IN_MEMORY]:
         if kind in IN_MEMORY:
             trio.run(in_memory, kind, options.count)
