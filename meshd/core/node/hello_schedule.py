@@ -5,7 +5,7 @@ that they go only to the seeds that are not live members, since that is how two 
 unanswered HELLO is retried a few times.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from meshd.core.swim.members import Member, State
 from meshd.model import Address, HostId, Rng
@@ -103,9 +103,18 @@ class HelloSchedule:
         else:
             self._join_at = now + JOIN_RETRY_S
             known = [member.address for member in members.values() if member.state != State.LEFT]
-            targets = list(dict.fromkeys([*self.seeds, *known]))
-            if len(targets) > JOIN_TARGETS:
-                targets = self._rng.sample(targets, JOIN_TARGETS)
+            # The seeds come first, because they may be the only ones of many addresses that still answer.
+            targets = self._some(self.seeds, JOIN_TARGETS)
+            targets += self._some(
+                (each for each in known if each not in targets), JOIN_TARGETS - len(targets)
+            )
         self._first = False
         for address in targets:
             self.greet(address, now)
+
+    def _some(self, addresses: Iterable[Address], most: int) -> list[Address]:
+        """Return the distinct addresses, or a random choice of them if there are more than ``most``."""
+        distinct = list(dict.fromkeys(addresses))
+        if len(distinct) > most:
+            return self._rng.sample(distinct, most)
+        return distinct

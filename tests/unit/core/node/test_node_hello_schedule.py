@@ -105,6 +105,16 @@ def test_of_many_seeds_64_are_greeted_at_once_and_others_the_next_time():
     assert len({address for _, address in greeted}) > 64
 
 
+def test_a_seed_is_greeted_in_the_first_round_although_thousands_of_members_are_known():
+    made, greeted = greetings(SEED)
+    known = {
+        port: SimpleNamespace(address=Address("192.0.2.9", port), state="failed") for port in range(5000)
+    }
+    made.join(known, 0.0)
+    assert (0.0, SEED) in greeted
+    assert len(greeted) == 64
+
+
 def test_each_address_is_greeted_again_at_its_own_time():
     made, greeted = greetings()
     made.tick({}, 0.0)
