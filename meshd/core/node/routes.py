@@ -109,6 +109,7 @@ class Routes:
         self._sends: list[tuple[HostId, Challenge | Response, Address]] = []
         self._changed: list[HostId] = []
         self.topology = Topology()
+        self._elsewhere: set[Address] = set()  # the recorded addresses of the hidden hosts at other sites
 
     # --- queries --------------------------------------------------------------------------------------------
     def address_of(self, member: Member) -> Address:
@@ -160,8 +161,7 @@ class Routes:
 
     def is_elsewhere(self, address: Address) -> bool:
         """Return whether an address is that of a host behind NAT at another site, and so leads nowhere."""
-        members = (self._members[peer] for peer in self.topology.indirect)
-        return any(member.facts.hidden and member.address == address for member in members)
+        return address in self._elsewhere
 
     def takes_part(self, member: Member) -> bool:
         """Return whether a member is a peer whose path this host chooses."""
@@ -486,6 +486,8 @@ class Routes:
         for peer in self._members if hidden != was_hidden else ():
             self.check(peer, now)
         before, self.topology, self._stale = self.topology, self._topology(), False
+        indirect = (self._members[peer] for peer in self.topology.indirect)
+        self._elsewhere = {member.address for member in indirect if member.facts.hidden}
         return before != self.topology
 
     def _has_only_hidden_peers(self) -> bool:
