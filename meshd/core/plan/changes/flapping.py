@@ -7,12 +7,23 @@ meshd never backs off from repairing its own nftables tables; it only reports th
 tables, containers are unfiltered and have no external access.
 """
 
-from collections.abc import Collection, Sequence
+import itertools
+from collections.abc import Collection, Sequence, Set
 
 import msgspec
 
 from meshd.core.plan.changes.kinds import Named
-from meshd.core.plan.changes.ops import DelElement, Op, PutElement, PutLink, RemakeLink, SetFirewall
+from meshd.core.plan.changes.ops import (
+    DelElement,
+    Op,
+    PutAddr,
+    PutElement,
+    PutFdb,
+    PutLink,
+    PutNeigh,
+    RemakeLink,
+    SetFirewall,
+)
 from meshd.core.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
@@ -39,13 +50,28 @@ class FlapDetector:
 
     def __init__(self) -> None:
         self._times: dict[Named, tuple[float, ...]] = {}
+        self._entry_devices: dict[Named, str] = {}  # the device of each FDB or neighbour entry in _times
         self.contested: dict[Named, Backoff] = {}  # the objects that another program currently keeps changing
 
     def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
         """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
+        self._reset_entries({op.device for op in repairs if isinstance(op, (PutLink, PutAddr))})
         # An object counts once, even if its repair takes several ops.
-        objects = dict.fromkeys(op.named for op in _direct_repairs(repairs, found))
+        objects = {op.named: op for op in _direct_repairs(repairs, found)}
         self._count(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
+        for named, op in itertools.islice(objects.items(), FIGHT_OBJECTS_MAX):
+            if isinstance(op, (PutFdb, PutNeigh)):
+                self._entry_devices[named] = op.device
+
+    def _reset_entries(self, devices: Set[str]) -> None:
+        """Forget the repairs of the FDB and neighbour entries on these changed devices.
+
+        The kernel flushes a device's entries if, for example, its MAC changes or it loses its last address.
+        meshd repairs and counts those entries at once, before a comparison finds the cause.
+        """
+        for named, device in self._entry_devices.items():
+            if device in devices:
+                self._times.pop(named, None)
 
     def note_rules(self, objects: Collection[Named], now: float) -> None:
         """Count repairs of firewall rules and route sets, which have no ops. meshd never backs off there."""
@@ -94,6 +120,9 @@ class FlapDetector:
             named: recent
             for named, times in self._times.items()
             if (recent := tuple(time for time in times if now - time <= FIGHT_WINDOW_S))
+        }
+        self._entry_devices = {
+            named: device for named, device in self._entry_devices.items() if named in self._times
         }
 
 

@@ -97,6 +97,25 @@ def test_what_went_with_its_device_is_not_fought_over_itself(lost, counted):
     assert held.keys() >= {op for op in todo if op.device in lost}
 
 
+def device_repair(kind, device):
+    if kind == "link":
+        return ops.PutLink(WHOLE.links[device])
+    return ops.PutAddr(next(each for each in WHOLE.addrs if each.dev == device))
+
+
+@pytest.mark.parametrize(
+    "kind, device, contested",
+    [("link", "mo11111111", False), ("address", "mo11111111", False), ("link", "mv11111111", True)],
+)
+def test_an_entrys_repairs_are_forgotten_when_its_own_device_turns_out_to_have_changed(
+    kind, device, contested
+):
+    fights = fought(FIGHT_REPAIRS_PER_MIN - 1)
+    fights.note([device_repair(kind, device)], WHOLE, 10.0)
+    fights.note([PUT], WHOLE, 11.0)
+    assert (NAMED in fights.contested) is contested
+
+
 def test_our_own_tables_are_put_back_and_the_fight_told_of_however_often_somebody_flushes_them():
     flushed = msgspec.structs.replace(WHOLE, firewall="", elements={})
     todo = diff(WHOLE, flushed, deletions=True)
