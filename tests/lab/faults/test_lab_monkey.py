@@ -19,6 +19,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
 from meshctl.lab.ping import Ping
+from meshd.core.plan.changes.flapping import FIGHT_WINDOW_S
 from tests.lab.labtools import OURS, Attach, Attached, NewNetwork, no_ping_is_lost
 
 SOAK = bool(os.environ.get("MESHD_SOAK"))
@@ -26,8 +27,8 @@ SEED = int(os.environ.get("MESHD_SEED", "1"))
 GRANTS = 1500 if SOAK else 70
 LIMIT_S = 900.0 if SOAK else 120.0
 REST_S = 0.1
-HITS = 2  # of one object within a minute: fewer than a fight
-MINUTE_S = 60.0
+HITS = 2  # of one object within WINDOW_S. A hit takes up to two commands, so it may cause two repairs
+WINDOW_S = FIGHT_WINDOW_S + 15.0  # meshd counts the times of its repairs, which a busy machine delays
 
 FOREIGN = """
 link add theirs0 type bridge
@@ -250,16 +251,17 @@ def test_whatever_a_monkey_does_every_kernel_comes_right_and_traffic_flows(
         kept = rng.getstate()
         try:
             about = Dry(monkey).which(what)
-            recent = [t for t in hits.get((monkey.host.name, about), []) if time.monotonic() - t < MINUTE_S]
+            recent = [t for t in hits.get((monkey.host.name, about), []) if time.monotonic() - t < WINDOW_S]
             if len(recent) >= HITS:
                 time.sleep(REST_S if SOAK else 0)
                 continue
             rng.setstate(kept)
+            # The hit counts even if it is refused, because its first command may have succeeded.
+            hits[(monkey.host.name, about)] = [*recent, time.monotonic()]
             GRANTS_THERE_ARE[what](monkey)
         except Refused as error:
             log.append(f"{monkey.host.name}: {what}: {error}")
             continue
-        hits[(monkey.host.name, about)] = [*recent, time.monotonic()]
         done[what] += 1
         log.append(f"{monkey.host.name}: {what}: {about}")
         time.sleep(REST_S)
