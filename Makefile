@@ -29,10 +29,17 @@ LONG_TESTS := MESHD_REAL=1 $(PYTEST) --workers=4
 DOCKER_TESTS := tests/real/test_real_{docker*,compose*,tutorial,overlap,lost_state,systemd_docker,systemd_maintenance}.py
 REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platforms)
 
+SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
+SOAK_SIM := tests/sim
+SOAK_PROPERTIES := tests/unit tests/kernel/policy
+SOAK_LABS := tests/lab/faults/test_lab_{healing,crash,faults,monkey,soak_commands}.py tests/lab/networks/test_lab_bridge.py
+SOAK_HOUR := tests/lab/faults/test_lab_soak.py
+SOAK_PARTS := $(addprefix soak-,sim properties labs hour)
+
 # setup-LIST installs the packages in .ci/needs/LIST.
 SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 
-.PHONY: $(REAL_PARTS) $(SETUPS)
+.PHONY: $(REAL_PARTS) $(SOAK_PARTS) $(SETUPS)
 .PHONY: help setup privileges demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb install clean
 
 help:  ## list the targets
@@ -45,7 +52,7 @@ $(SETUPS): setup-%:
 	@.ci/setup $*
 
 # These targets would prove nothing if they skipped the tests that need privileges.
-test-main test-platforms test-real $(REAL_PARTS) offered bench soak mutants: privileges
+test-main test-platforms test-real $(REAL_PARTS) offered bench soak $(SOAK_PARTS) mutants: privileges
 privileges: setup
 	@$(BIN)/python -m tests.privileges make $(MAKECMDGOALS)
 
@@ -120,8 +127,20 @@ format: setup  ## format the code and apply ruff's safe fixes
 bench: setup-bench  ## run the benchmarks on this machine
 	@shopt -s nullglob; for script in tests/bench/bench_*.py; do echo "== $$script"; $(BIN)/python "$$script"; done
 
-soak: setup-test  ## run long simulations, property tests with many more examples, and random daemon kills
-	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py tests/lab/faults/test_lab_soak_commands.py $(ARGS)
+soak: setup-test  ## run the following four parts in one session; takes many hours
+	@$(SOAK_TESTS) $(SOAK_SIM) $(SOAK_PROPERTIES) $(SOAK_LABS) $(SOAK_HOUR) $(ARGS)
+
+soak-sim: setup-test  ## run the simulations with more hosts and 200 seeds, or with ARGS=--seeds=FIRST-LAST
+	@$(SOAK_TESTS) $(SOAK_SIM) $(ARGS)
+
+soak-properties: setup-test  ## run the unit tests and the policy's kernel tests, with many more examples
+	@$(SOAK_TESTS) $(SOAK_PROPERTIES) $(ARGS)
+
+soak-labs: setup-test  ## run the lab tests of kills, partitions, tampering and concurrent commands at full length
+	@$(SOAK_TESTS) $(SOAK_LABS) $(ARGS)
+
+soak-hour: setup-test  ## run an hour of random faults, or MESHD_SOAK_S seconds
+	@$(SOAK_TESTS) $(SOAK_HOUR) $(ARGS)
 
 mutants: setup-test  ## inject bugs and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)

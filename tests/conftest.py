@@ -21,7 +21,7 @@ pytest_plugins = ["tests.privileges", "tests.progress", "tests.retries", "tests.
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
 SOAK_SEEDS = 200
-SOAK_EXAMPLES = 2000
+SOAK_EXAMPLES = int(os.environ.get("MESHD_SOAK_EXAMPLES", "2000"))
 SOAK_TIMEOUT_S = 1800  # for a test without its own limit; some wait longer than the usual limit by design
 
 collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
