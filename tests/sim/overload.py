@@ -33,7 +33,8 @@ class SharedCores(World):
                 self._run_slice(host)
 
     def _run_slice(self, host):
-        if (cpu_s := min(SLICE_S, self._owed_s[host])) <= 0:
+        cpu_s = min(SLICE_S, self._owed_s[host])
+        if cpu_s <= 0 or self.cores is None:  # the work is done, or CPU time has become free
             del self._owed_s[host]
             self._arm(host)
             return
