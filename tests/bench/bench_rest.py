@@ -5,12 +5,14 @@ of a change. Prints; asserts nothing.
 
 Both run at the same time. Bytes and packets are what leaves a host, counted by its packet filter, with IP headers and
 whatever goes over TCP. They are counted twice: without endpoints, and with one overlay endpoint on each host, so that
-the hosts probe their paths. A change is timed from the request until the last host has told of it as an event.
+the hosts probe their paths. A change is timed from the request until the last host has told of it as an event. A
+crash is timed from the moment at which a host's link goes down until both programs' logs on all other hosts report it.
 """
 
 import argparse
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -21,15 +23,20 @@ from pathlib import Path
 
 from benchlib import Unix, cpu_s, resident_mb, show
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.process import signals_raised
+from tests.support.faults import without_its_card
 
 PORTS = {"meshd": "{ 7947, 4789 }", "serf": "7946"}
 SETTLE_S = 30.0  # paths are measured, and serf has compared its state with another's
 CHANGES = 20
 CHANGE_EVERY_S = 0.5
 JOIN_S = 60.0
+CRASHES = 7
+RECOVER_S = 15.0  # for the health scores of both programs to recover
 RULES = "".join(
     f"meta l4proto {{ tcp, udp }} th {end}port {port} counter name {name} accept; "
     for name, port in PORTS.items()
@@ -78,17 +85,51 @@ def serf(hosts: list[Host]) -> Iterator[list[int]]:
         for host in hosts:
             join = f"-retry-join={hosts[0].address}"
             argv = host.argv("serf", "agent", f"-node={host.name}", f"-bind={host.address}", join)
-            agent = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+            log = stack.enter_context((host.dir / "serf.log").open("w"))
+            agent = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log)
             stack.callback(agent.wait)
             stack.callback(agent.terminate)
             agents.append(agent.pid)
-
-        def joined() -> bool:
-            seen = (host.run("serf", "members", "-status=alive").stdout.splitlines() for host in hosts)
-            return all(len(alive) == len(hosts) for alive in seen)
-
-        wait_for("serf agents see each other", JOIN_S, joined)
+        wait_for_serf(hosts)
         yield agents
+
+
+def wait_for_serf(hosts: list[Host]) -> None:
+    """Wait until all serf agents see each other alive."""
+
+    def joined() -> bool:
+        seen = (host.run("serf", "members", "-status=alive").stdout.splitlines() for host in hosts)
+        return all(len(alive) == len(hosts) for alive in seen)
+
+    wait_for("serf agents see each other", 3 * JOIN_S, joined)
+
+
+def crashes(hosts: list[Host]) -> None:
+    """Cut off one host after another, and time how long meshd and serf take to report that on all others."""
+    took: dict[str, list[float]] = {name: [] for name in PORTS}
+    for victim in hosts[-CRASHES:]:
+        others = [host for host in hosts if host is not victim]
+        reports = {
+            "meshd": (rf"member-failed +host={victim.name} ", [host.log for host in others]),
+            "serf": (f"EventMemberFailed: {victim.name} ", [host.dir / "serf.log" for host in others]),
+        }
+        start_of = {log: log.stat().st_size for _, logs in reports.values() for log in logs}
+        with without_its_card(victim):
+            began = time.monotonic()
+            while reports:
+                if time.monotonic() - began > JOIN_S:
+                    raise RuntimeError(f"{' and '.join(reports)} did not report {victim.name}")
+                time.sleep(0.05)
+                for name, (pattern, logs) in list(reports.items()):
+                    if all(re.search(pattern.encode(), log.read_bytes()[start_of[log] :]) for log in logs):
+                        took[name].append(time.monotonic() - began)
+                        del reports[name]
+        for host in hosts:
+            host.wait_alive(len(hosts))
+        wait_for_serf(hosts)
+        time.sleep(RECOVER_S)
+    for name, times in took.items():
+        show(f"{name}: crash -> known to the last of {len(hosts) - 1} hosts", times, "s")
 
 
 def at_rest(hosts: list[Host], agents: list[int], seconds: float, what: str) -> None:
@@ -150,6 +191,7 @@ def main() -> None:
                 for host in lab.hosts:
                     host.json("attach", "n0", "--netns", f"/run/netns/{lab.container(host.name + 'c')}")
                 at_rest(lab.hosts, agents, options.seconds, "with an endpoint each")
+                crashes(lab.hosts)
             broken_paths(lab.hosts)
         finally:
             lab.down()
