@@ -17,17 +17,18 @@ import sys
 import time
 from pathlib import Path
 
-from bench_limits import attach, command, lab_of, line, peak_mb
+from bench_limits import command, lab_of, line, peak_mb
 from bench_scale import endpoints, give, wait_ready
-from benchlib import Unix, cpu_s, resident_mb
+from benchlib import cpu_s, resident_mb
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "sim"))
 
 from world import preloaded  # the path is set just above
 
-from meshctl.lab.host import Host
+from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.process import signals_raised
 from meshd import __version__
+from meshd.core.plan import names
 from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.swim.events import MemberFailed
 from meshd.features.monitor.prober import ROUND_S
@@ -62,6 +63,14 @@ def state_kb(host: Host) -> float:
     return sum(path.stat().st_size for path in (host.dir / "state").iterdir() if path.is_file()) / 1000
 
 
+def compare_with_kernel(host: Host, network: bytes) -> None:
+    """Make the daemon repair a device, for which it compares the whole kernel state, as it does periodically."""
+    bridge = names.bridge(network)
+    host.run("ip", "link", "set", bridge, "mtu", "1300")
+    wait_for("the bridge is repaired", 900, lambda: "mtu 1300" not in host.run("ip", "link", "show", bridge).stdout)
+    time.sleep(SETTLE_S)
+
+
 def measured(hosts: int) -> None:
     """Print the memory, disk space and kernel entries of a daemon that knows so many hosts."""
     with lab_of(1) as lab:
@@ -73,12 +82,13 @@ def measured(hosts: int) -> None:
         host.begin()
         wait_ready(host)
         line("CPU time of the start", cpu_s(host.pid), "s")
-        api = Unix(host.socket)
-        attach(api, "big", 1)
+        command(host, "attach", "big", "--netns", f"/run/netns/{lab.container('web')}")
         command(host, "status", may_differ=True)
         time.sleep(SETTLE_S)
         line("memory after an attach and `status`", resident_mb(host.pid), "MB")
-        line("its peak", peak_mb(host), "MB")
+        compare_with_kernel(host, bytes.fromhex(network))
+        line("memory after a full comparison with the kernel", resident_mb(host.pid), "MB")
+        line("peak memory", peak_mb(host), "MB")
         line("state on disk", state_kb(host), "kB")
         fdb = host.run("bridge", "fdb", "show", timeout=300).stdout
         line("FDB entries", len(fdb.splitlines()), "")
@@ -89,9 +99,7 @@ def measured(hosts: int) -> None:
         )
         before = resident_mb(host.pid)
         for number in range(NEW_NETWORKS):
-            api.call(
-                "POST", "/v1/networks", {"name": f"net{number}", "subnets": [f"10.{16 * number}.0.0/12"]}
-            )
+            command(host, "network", "create", f"net{number}", "--subnet", f"10.{16 * number}.0.0/12")
         time.sleep(SETTLE_S)
         line("memory for each further network", (resident_mb(host.pid) - before) / NEW_NETWORKS, "MB")
 

@@ -20,6 +20,18 @@ class ActualState:
         # The keys of the FDB entries on each endpoint's device, by the device's name.
         self._fdb_by_port: dict[str, set[objects.FdbKey]] = {}
 
+    def deduplicate(self, found: Kernel) -> None:
+        """Free a new dump's FDB and neighbour entries if they equal the known ones, and use those instead.
+
+        Call this before recomputing the desired state, which then reuses that memory.
+        """
+        have, read = self.kernel, Kernel()
+        if found.fdb == have.fdb:
+            read.fdb, found.fdb = found.fdb, have.fdb.copy()
+        if found.neigh == have.neigh:
+            read.neigh, found.neigh = found.neigh, have.neigh.copy()
+        kernels.clear_gradually(read)
+
     def replace(self, found: Kernel, wanted: Kernel) -> Kernel:
         """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
         before, self.kernel = self.kernel, found

@@ -69,6 +69,7 @@ class KernelCache:
         the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
         objects that another program keeps changing.
         """
+        self._actual.deduplicate(found)
         whole = self.desired.recompute(view, found)
         before = self._actual.replace(found, whole)
         self.local.compare(view, whole, found, devices or {}, now)
