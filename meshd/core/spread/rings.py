@@ -27,6 +27,7 @@ class Rings:
         self._me = me
         self._rings: list[list[tuple[bytes, HostId]]] = [[] for _ in range(RINGS)]
         self._hosts: set[HostId] = set()
+        self._sorted: list[HostId] = []  # ``_hosts`` in order, because sorting thousands per change is slow
         self._neighbours: tuple[HostId, ...] | None = None
         self._others: list[HostId] | None = None
         self.add(me)
@@ -39,6 +40,7 @@ class Rings:
         if host in self._hosts:
             return
         self._hosts.add(host)
+        bisect.insort(self._sorted, host)
         for number, ring in enumerate(self._rings):
             bisect.insort(ring, (_ring_position(number, host), host))
         self._neighbours = self._others = None
@@ -48,6 +50,7 @@ class Rings:
         if host not in self._hosts or host == self._me:
             return
         self._hosts.discard(host)
+        del self._sorted[bisect.bisect_left(self._sorted, host)]
         for number, ring in enumerate(self._rings):
             del ring[bisect.bisect_left(ring, (_ring_position(number, host), host))]
         self._neighbours = self._others = None
@@ -67,7 +70,9 @@ class Rings:
     def targets(self, rng: Rng, exclude: HostId | None) -> tuple[HostId, ...]:
         """Return the recipients of one record: the neighbours and some random hosts, except ``exclude``."""
         if self._others is None:
-            self._others = sorted(self._hosts - {self._me, *self.neighbours()})
+            self._others = self._sorted.copy()
+            for host in (self._me, *self.neighbours()):
+                del self._others[bisect.bisect_left(self._others, host)]
         extra = rng.sample(self._others, min(RANDOM_NEIGHBOURS, len(self._others))) if self._others else ()
         return tuple(host for host in (*self.neighbours(), *extra) if host != exclude)
 

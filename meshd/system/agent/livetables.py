@@ -11,6 +11,7 @@ from meshd.core.state.store import Change, Store
 from meshd.model import (
     NO_PARENT,
     Attachment,
+    Body,
     Bridge,
     Endpoint,
     EndpointId,
@@ -19,6 +20,7 @@ from meshd.model import (
     HostId,
     Item,
     Kind,
+    MemberFacts,
     Network,
     NetworkId,
     text_id,
@@ -78,11 +80,10 @@ class LiveTables(Tables):
                 self._update_subnets(change.before.body.network)
             case Kind.CONFIRMED if item is not None:
                 self.grants.confirm(item_id)
-            case Kind.MEMBER:
+            case Kind.MEMBER if _member_name(change.former) != _member_name(body):
                 self._hosts_by_name = None
             case Kind.FORGOTTEN:
                 _set(self.forgotten, item_id, body)
-                self._hosts_by_name = None
                 self.follow_host(item_id)
             case Kind.HOST:
                 self.follow_host(item_id, item)
@@ -168,3 +169,7 @@ def _set(mapping: dict, key: bytes | str, value: object | None) -> None:  # type
         mapping.pop(key, None)
     else:
         mapping[key] = value
+
+
+def _member_name(body: Body) -> str | None:
+    return body.name if isinstance(body, MemberFacts) else None

@@ -53,9 +53,9 @@ class Tables(ABC):
         self.forgotten: dict[HostId, Forgotten] = {}
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks that have running containers but no record. Their devices are kept in the kernel."""
-        # A cache that maps each host name to the host that commands select by that name, since several hosts
-        # may share a name. The whole cache is None when it must be rebuilt.
-        self._hosts_by_name: dict[str, HostId | None] | None = None
+        # A cache of the members that have each name; None when it must be rebuilt. It does not depend on the
+        # members' states, so that the failure of many hosts does not rebuild it for each of them.
+        self._hosts_by_name: dict[str, list[HostId]] | None = None
 
     @property
     @abstractmethod
@@ -119,9 +119,16 @@ class Tables(ABC):
         to mean another host (swim.members.hosts_by_name).
         """
         if self._hosts_by_name is None:
-            self._hosts_by_name = hosts_by_name(self.members.values(), self.gone())
+            self._hosts_by_name = {}
+            for member in self.members.values():
+                self._hosts_by_name.setdefault(member.facts.name, []).append(member.id)
         name = self.bare_name(host)
-        return name if self._hosts_by_name.get(name, host) == host else text_id(host)[:SHORT_ID]
+        namesakes = self._hosts_by_name.get(name, [host])
+        if namesakes == [host]:
+            return name
+        members = [self.members[each] for each in namesakes]
+        gone = {each.id for each in members if each.state == State.LEFT or each.id in self.forgotten}
+        return name if hosts_by_name(members, gone).get(name, host) == host else text_id(host)[:SHORT_ID]
 
     def bare_name(self, host: HostId) -> str:
         """Return the name that ``host`` has given itself, which other hosts may share."""
