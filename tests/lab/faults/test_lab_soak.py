@@ -82,14 +82,22 @@ class Tenant:
         self.done[f"attach {made.returncode}"] += 1
         if made.returncode == 0:
             self.kept[network].append(Attached(self.host, ns, json.loads(made.stdout)))
-        else:  # whether it stands nobody knows: it is to be gone
-            self.host.meshctl("detach", network, "--netns", f"/run/netns/{ns}")
+        else:  # the daemon may have created the endpoint before it went away
+            self.remove(network, f"/run/netns/{ns}")
 
     def detach(self, network: str, one: Attached) -> None:
-        done = self.host.meshctl("detach", network, "--netns", one.path)
-        self.done[f"detach {done.returncode}"] += 1
-        if done.returncode == 0:
-            self.kept[network].remove(one)
+        self.remove(network, one.path)
+        self.kept[network].remove(one)
+
+    def remove(self, network: str, path: str) -> None:
+        """Repeat a detach until it is acknowledged. After a failed one, the endpoint may or may not exist."""
+
+        def succeeds() -> bool:
+            done = self.host.meshctl("detach", network, "--netns", path)
+            self.done[f"detach {done.returncode}"] += 1
+            return done.returncode == 0
+
+        wait_for(f"{path} to be detached from {network}", END_S, succeeds)
 
 
 def free(host: Host, network: str) -> int:
