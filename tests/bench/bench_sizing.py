@@ -67,7 +67,9 @@ def compare_with_kernel(host: Host, network: bytes) -> None:
     """Make the daemon repair a device, for which it compares the whole kernel state, as it does periodically."""
     bridge = names.bridge(network)
     host.run("ip", "link", "set", bridge, "mtu", "1300")
-    wait_for("the bridge is repaired", 900, lambda: "mtu 1300" not in host.run("ip", "link", "show", bridge).stdout)
+    wait_for(
+        "the bridge is repaired", 900, lambda: "mtu 1300" not in host.run("ip", "link", "show", bridge).stdout
+    )
     time.sleep(SETTLE_S)
 
 
@@ -130,11 +132,13 @@ def simulated(hosts: int) -> None:
 
 
 def calculated(hosts: int) -> None:
-    """Print the subnet size, and the time in which the path probes visit every peer."""
+    """Print the subnet size, the use of the neighbour table, and the time in which the path probes visit every peer."""
     # A new network's creator deals half of the subnet, in blocks whose size is a power of two.
     block = 2 ** math.ceil(math.log2(ENDPOINTS_PER_HOST))
     bits = math.ceil(math.log2(2 * block * hosts))
     print(f"  IPv4 subnet in which each host starts with a block for its endpoints: /{32 - bits}")
+    # The host learns each peer on its LAN, and each of its containers learns every other endpoint.
+    line("learned neighbour entries, at most", hosts + ENDPOINTS_PER_HOST**2 * hosts, "")
     line("until a broken data path is found, at most", ROUND_S * (hosts - 1), "s")
 
 
