@@ -7,7 +7,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.relaychoice import LINGER_S
 from meshd.core.plan.topology import Topology
-from meshd.core.swim.events import MemberChanged
+from meshd.core.swim.events import MemberChanged, MemberFailed
 from meshd.messages import Suspect
 from meshd.model import Address, Item, Kind, Rank, Route, Version
 from tests.lab.labtools import long_except
@@ -35,7 +35,9 @@ def test_a_server_and_two_homes_with_the_same_addresses_find_all_paths_and_stay_
     assert far.node.routes.public_addresses() == ["203.0.113.2"]
     began = world.now
     world.run(size(60, soak=600))
-    assert not world.accused()
+    # A server may suspect a new host for a moment, until it has learned that host's public address.
+    assert not world.accused(since=began)
+    assert not world.happened(MemberFailed)
     assert not world.happened(RouteChanged, since=began + 1)
 
 
