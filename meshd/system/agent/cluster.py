@@ -128,7 +128,7 @@ class Cluster(LiveTables):
         self.alarms = Alarms(self._publish_alarm)
         self.activity = Activity(clock.now, self.alarms)
         self.hooks = Registry(self.activity.note)
-        self._dormant = DormantFilter(store, self.hooks.index)
+        self._dormant = DormantFilter(store, self._index)
         self._removals_cached = 0  # the networks that were removed since the caches were last emptied
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
@@ -159,6 +159,9 @@ class Cluster(LiveTables):
         # Retire the removed networks first, so that no tables are built for their contents.
         self._dormant.retire(self._has_users)
         self._load(item for kind in CONTENTS for item in self.store.all(kind))
+
+    def _index(self, change: Change) -> None:
+        self.hooks.index(change)
 
     def _load(self, items: Iterable[Item]) -> None:
         for item in items:

@@ -501,6 +501,7 @@ async def test_a_host_that_came_after_the_network_has_space_before_it_needs_any(
         for _ in range(3):
             prefetch_blocks(two, two.features.networks.grant_requests)
             await trio.testing.wait_all_tasks_blocked()
+    world.nursery = None
     assert two.asked == [(one.me, None)] * asked, "once; and not where a share would be less than an address"
     if asked:
         world.down.add(one.me)
