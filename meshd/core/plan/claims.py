@@ -124,6 +124,12 @@ MASQUERADED_TTL = 59  # a client that has been masqueraded
 
 CLIENT_PORTS = range(17950, 18050)  # UDP, one for each WireGuard client
 
+VXLAN_SOURCE_PORTS = range(61440, 61505)
+"""Few, because conntrack keeps an entry for each port and peer. Older kernels never use the last one.
+
+They lie above Linux's ephemeral ports and Kubernetes' NodePorts, within the range that RFC 7348 recommends.
+"""
+
 # Device groups
 
 DELETION_GROUPS = range(1 << 30, 1 << 31)  # devices join a random one of these to be deleted together

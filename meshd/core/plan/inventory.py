@@ -202,6 +202,7 @@ ON_HOST = (
         (config.METRICS_PORT, "Metrics (TCP), if turned on"),
         (config.WIREGUARD_PORT, "WireGuard between hosts (UDP)"),
         (claims.CLIENT_PORTS, "WireGuard clients (UDP), one port each"),
+        (claims.VXLAN_SOURCE_PORTS, "The source ports of VXLAN packets (UDP); nothing listens on them"),
     ),
     *_own(
         Space.ADDRESS,

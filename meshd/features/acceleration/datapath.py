@@ -196,13 +196,16 @@ class Datapath:
             for vni, index in vxlans.items()
             if index and (index in self._queues or not self._attach(index, "vxlan"))
         }
+        sources = {index: underlay.source_ports(self._netlink, index) for index in vxlans.values() if index}
         for id_, entry in changes.items():
             stale |= dict.fromkeys(self._written.pop(id_, ()))
             if entry is None or not (index := index_of(entry.device)):
                 continue
             if entry.vni not in unusable and (entry.vtep or self._attach(index, "port")):
                 self._written[id_] = [Address(entry.vni, ip) for ip in entry.ips]
-                fresh |= dict.fromkeys(self._written[id_], _location(entry, index))
+                fresh |= dict.fromkeys(
+                    self._written[id_], _location(entry, index, sources.get(index, (0, 0)))
+                )
             elif not entry.vtep:
                 self._plan.exclude(entry.device, plan.TC)
         self._plan.take_changes()  # only the ports that were just excluded, which have no entries
@@ -247,9 +250,9 @@ class Datapath:
         self.report = Report(kernel_tunnel=reason)
 
 
-def _location(entry: Entry, index: int) -> Location:
+def _location(entry: Entry, index: int, source_ports: tuple[int, int]) -> Location:
     vtep = entry.vtep if len(entry.vtep) == 4 else b""
-    return Location(index, entry.mac, vtep, entry.publishes, remote=bool(entry.vtep))
+    return Location(index, entry.mac, vtep, entry.publishes, bool(entry.vtep), source_ports)
 
 
 def _conntrack_is_strict() -> bool:

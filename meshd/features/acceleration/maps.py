@@ -7,12 +7,10 @@ import os
 import struct
 from collections import Counter
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Literal, NamedTuple
 
 from meshd.errors import KernelError
 from meshd.features.acceleration.libbpf import library
-from meshd.system.kernel import failures
 
 Role = Literal["port", "vxlan", "nic"]
 """The kind of device for which a program is written."""
@@ -20,12 +18,10 @@ Role = Literal["port", "vxlan", "nic"]
 PATHS = ("redirected", "encapsulated", "decapsulated", "sampled", "tracked", "unlisted", "unsupported")
 """The ways that a packet can take, as in ``enum packet_path``. The first three skip the bridge."""
 
-_SOURCE_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
-
 _U32 = struct.Struct("=I")
 _ADDRESS = struct.Struct("=II16s")  # VNI, IP version, address
-_LOCATION = struct.Struct("=I4sI6s??")  # ifindex, VTEP, serial, MAC, remote, publishes
-_UNDERLAY = struct.Struct("=I4s2sHH2x")  # ifindex, VTEP, VXLAN port, first and last source port
+_LOCATION = struct.Struct("=I4sI6s??HH")  # ifindex, VTEP, serial, MAC, remote, publishes, source ports
+_UNDERLAY = struct.Struct("=I4s2s2x")  # ifindex, VTEP, VXLAN port
 _SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHH")
 
 
@@ -50,6 +46,7 @@ class Location(NamedTuple):
     vtep: bytes = b""  # the other host's packed IPv4 address, if the programs may bypass the VXLAN device
     publishes: bool = False  # it has published ports, so its packets to and from local endpoints are tracked
     remote: bool = False  # it is on another host, which a ``vtep`` also implies
+    source_ports: tuple[int, int] = (0, 0)  # from underlay.source_ports; required with a ``vtep``
 
 
 class Underlay(NamedTuple):
@@ -103,16 +100,11 @@ class Maps:
         return refused
 
     def set_underlay(self, underlay: Underlay | None) -> None:
-        """Let the programs bypass the VXLAN devices, or with None stop them. Raises KernelError.
-
-        Each call reads the host's current range of source ports.
-        """
+        """Let the programs bypass the VXLAN devices, or with None stop them. Raises KernelError."""
         value = bytes(_UNDERLAY.size)
         if underlay is not None:
-            with failures.as_kernel_error(f"reading {_SOURCE_PORTS}"):
-                first, last = map(int, _SOURCE_PORTS.read_text().split())
             port = underlay.port.to_bytes(2, "big")
-            value = _UNDERLAY.pack(underlay.device, _ipv4(underlay.vtep), port, first, last)
+            value = _UNDERLAY.pack(underlay.device, _ipv4(underlay.vtep), port)
         self._configure(self._settings._replace(underlay=value))
 
     def sample_all(self, on: bool) -> None:
@@ -141,7 +133,9 @@ class Maps:
     def _add(self, address: Address, location: Location) -> None:
         vtep = location.vtep and _ipv4(location.vtep)
         serial, remote = next(self._serials) & 0xFFFF_FFFF, location.remote or bool(vtep)
-        value = _LOCATION.pack(location.device, vtep, serial, location.mac, remote, location.publishes)
+        value = _LOCATION.pack(
+            location.device, vtep, serial, location.mac, remote, location.publishes, *location.source_ports
+        )
         self._put("endpoints", _key(address), value)
         self._entries[address] = location
         self._users[location.device] += 1

@@ -6,13 +6,16 @@ import struct
 from pathlib import Path
 
 from meshd.system.kernel import failures
+from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import sysctls
+from meshd.system.kernel.netlink.netlink import Netlink
 
 SIOCGIFHWADDR, ARPHRD_ETHER = 0x8927, 1
 SIOCGIFFLAGS, IFF_NOARP = 0x8913, 0x80
 
 _IFREQ = struct.Struct("=16sH22x")  # struct ifreq (linux/if.h): name, and flags or the hardware type
 _LOOPBACK_FORWARDING = Path("/proc/sys/net/ipv4/conf/lo/forwarding")
+_EPHEMERAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _ECMP_POLICY = "net.ipv4.fib_multipath_hash_policy"
 
 
@@ -31,3 +34,14 @@ def obstacle(nic: str) -> str:
         return f"ECMP routes could reorder packets ({_ECMP_POLICY} is not 0)"
     # bpf_fib_lookup answers only for an input device that forwards, and the host's own packets count as lo's.
     return "" if forwards else "IPv4 forwarding is off (net.ipv4.conf.lo.forwarding)"
+
+
+def source_ports(link: Netlink, vxlan: int) -> tuple[int, int]:
+    """Return the first and last source port of the VXLAN device with this ifindex. Raises KernelError."""
+    device = linkdump.get(link, "", vxlan)
+    packed = device.data.get(linkdump.IFLA_VXLAN_PORT_RANGE) if device else None
+    first, last = linkdump.PORT_RANGE.unpack(packed) if packed else (0, 0)
+    if first >= last:  # an earlier version has created the device without a range
+        with failures.as_kernel_error(f"reading {_EPHEMERAL_PORTS}"):
+            first, last = map(int, _EPHEMERAL_PORTS.read_text().split())
+    return first, last

@@ -21,6 +21,7 @@ from meshd.core.plan.view import View
 from meshd.features.acceleration import filters, loader
 from meshd.features.acceleration.libbpf import Unsupported
 from meshd.features.acceleration.maps import Address, Location, Maps, Underlay
+from meshd.features.acceleration.underlay import source_ports
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
 from meshd.system.kernel.firewall import conntrack
 from meshd.system.kernel.namespace import Namespace
@@ -192,16 +193,31 @@ class Overlay:
         for host in self.hosts:
             host.forget_flows()
 
+    def recreate_vxlan(self):
+        """Give the first host a VXLAN device without a range of source ports, as earlier versions did."""
+        host, mac = self.first, self.server.mac.hex(":")
+        ip_batch(
+            host.netns,
+            f"link del {self.vxlan}",
+            f"link add {self.vxlan} mtu {MTU} master {names.bridge(NETWORK)} up type vxlan id {VNI} nolearning "
+            f"local {host.address} dstport {VXLAN_PORT} ttl 64 df set udpcsum",
+        )
+        host.netns.run("bridge", "fdb", "add", mac, "dev", self.vxlan, "dst", self.second.address)
+        self._attach(host)
+        self._await_paths()
+
     def entries(self, host):
         """Return the entries that accelerate all three containers on a host."""
-        found = {}
+        found, vxlan = {}, host.index(self.vxlan)
+        with contextlib.closing(host.netns.call(Netlink)) as link:
+            ports = host.netns.call(source_ports, link, vxlan)
         for home in self.hosts:
             for each in home.containers:
                 if home is host:
                     location = Location(host.index(each.port), each.mac)
                 else:
                     vtep = ip(home.address) if self.tunnels else b""
-                    location = Location(host.index(self.vxlan), each.mac, vtep, remote=True)
+                    location = Location(vxlan, each.mac, vtep, remote=True, source_ports=ports)
                 found |= {Address(VNI, address): location for address in each.ip.values()}
         return found
 

@@ -9,13 +9,14 @@ from socket import SOCK_DGRAM, SOCK_STREAM
 import pytest
 
 from meshd.core.plan import names
+from meshd.core.plan.claims import VXLAN_SOURCE_PORTS
 from meshd.features.acceleration import underlay
 from meshd.features.acceleration.maps import Address, Underlay
 from meshd.features.policy.nftables.tracking import BRIEF_S
 from tests.kernel import handmade
 from tests.kernel.acceleration import crafted
 from tests.kernel.acceleration.crafted import Tap
-from tests.kernel.acceleration.overlay import FAST, NIC, PORT, VXLAN_PORT, read_exactly, sysctl
+from tests.kernel.acceleration.overlay import FAST, NIC, PORT, VXLAN_PORT, Overlay, read_exactly, sysctl
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import NETWORK, VNI, WAIT_S, ip
 from tests.support.safety import promise
@@ -300,23 +301,35 @@ def open_capture(overlay):
     return capture
 
 
-@both_families
-@pytest.mark.parametrize("ports", ["32768 60999", "1024 65535", "40000 40001"])
-def test_the_programs_and_the_vxlan_device_write_the_same_headers(overlay, version, ports):
-    first = overlay.first
-    sysctl(first.netns, "ipv4/ip_local_port_range", ports)
-    try:
-        overlay.switch("on")
-        with overlay.counting(first) as counted:
-            flows = tunnel_packets(overlay, version, 40)
-    finally:
-        sysctl(first.netns, "ipv4/ip_local_port_range", "32768 60999")
+def tunnel_ports(overlay, version):
+    """Return the source ports of 100 flows, and check that each flow has the same headers on both paths."""
+    with overlay.counting(overlay.first) as counted:
+        flows = tunnel_packets(overlay, version, 100)
     assert counted["encapsulated"] == 2 * len(flows)
     for by_device, by_program, *others in flows:
         assert len({each[34:36] for each in (by_device, by_program, *others)}) == 1, "the source port changed"
         for start, stop in ((0, 18), (20, 24), (26, 40), (42, 64)):  # all but the id and the checksums
             assert by_program[start:stop] == by_device[start:stop]
-    assert len({flow[0][34:36] for flow in flows}) > 30 or ports == "40000 40001"
+    return {int.from_bytes(flow[0][34:36]) for flow in flows}
+
+
+@both_families
+def test_the_programs_and_the_vxlan_device_use_the_same_few_source_ports(overlay, version):
+    used = tunnel_ports(overlay, version)
+    assert len(used) > 30
+    assert used <= {*VXLAN_SOURCE_PORTS}
+
+
+@pytest.mark.parametrize(("first", "last"), [(32768, 60999), (1024, 65535), (40000, 40001)])
+def test_a_device_without_a_range_of_source_ports_uses_the_ephemeral_ones(make_netns, first, last):
+    with contextlib.ExitStack() as stack:
+        older = Overlay(stack, make_netns, "offloads")
+        older.recreate_vxlan()
+        sysctl(older.first.netns, "ipv4/ip_local_port_range", f"{first} {last}")
+        older.restart("on")
+        used = tunnel_ports(older, 4)
+    assert len(used) >= min(80, last - first)
+    assert used <= {*range(first, last + 1)}
 
 
 def test_packets_obey_routing_rules_for_the_vxlan_port(overlay):

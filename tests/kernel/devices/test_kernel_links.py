@@ -114,6 +114,7 @@ def test_bridge_and_vxlan_come_up_as_designed_in_one_call(host, family):
     assert (data["id"], data["port"], data["ttl"], data["learning"]) == (4097, 4789, 64, False)
     assert data["local" if family == 4 else "local6"] == {4: "192.0.2.1", 6: "2001:db8::1"}[family]
     assert (data["udp_csum"], data["df"]) == (True, "set")
+    assert data["port_range"] == {"low": 61440, "high": 61504}
     assert not any(data.get(option) for option in ("proxy", "l2miss", "l3miss", "udp_zero_csum6_tx"))
     port = vxlan["linkinfo"]["info_slave_data"]
     assert {field: port[field] for field in QUIET} == QUIET

@@ -21,6 +21,7 @@ struct location {
 	__u8 mac[ETH_ALEN];
 	__u8 remote;	/* the endpoint is on another host */
 	__u8 publishes;	/* it has published ports */
+	__u16 first_source, last_source; /* the VXLAN device's range of source ports */
 };
 
 /* The addresses that may be accelerated. A packet needs an entry for both of its ends. */
@@ -45,8 +46,6 @@ struct underlay {
 	__u32 device;		/* the NIC's ifindex, or 0 to leave all tunnelling to the VXLAN devices */
 	__be32 vtep;		/* this host's address */
 	__be16 port;		/* the VXLAN port */
-	__u16 first_source;	/* the two numbers of net.ipv4.ip_local_port_range */
-	__u16 last_source;
 	__u16 unused;
 };
 

@@ -49,7 +49,7 @@ int from_port(struct __sk_buff *skb)
 
 	const struct underlay *underlay = packet.receiver.vtep ? current_underlay() : NULL;
 	/* The flow's packets that cross the bridge need the same port, so this comes before the verdict. */
-	__be16 source_port = underlay ? pin_source_port(skb, underlay) : 0;
+	__be16 source_port = underlay ? pin_source_port(skb, &packet.receiver) : 0;
 
 	path = judge(skb, &packet, true);
 	if (path == REDIRECTED && underlay) {

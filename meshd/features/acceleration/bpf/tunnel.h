@@ -82,22 +82,24 @@ static __always_inline __u16 tunnel_sum(const struct tunnel *tunnel, const struc
  * With two ports, routers and the receiver's NIC would reorder the flow.
  *
  * The device takes `hash ^ hash << 16` as a fraction of the range of ports (udp_flow_src_port). Kernels
- * differ in whether that range includes the last port. The smallest fraction that reaches a port in the
- * shorter range gives the same port in the longer one.
+ * differ in whether that range includes the last port. The smallest fractions that reach a port in the
+ * shorter range give the same port in the longer one. Flows are spread over those fractions, because qdiscs
+ * such as fq_codel tell flows apart by the hash.
  */
-static __always_inline __be16 pin_source_port(struct __sk_buff *skb, const struct underlay *underlay)
+static __always_inline __be16 pin_source_port(struct __sk_buff *skb, const struct location *receiver)
 {
-	__u64 ports = (__u16)(underlay->last_source - underlay->first_source);
+	__u64 ports = (__u16)(receiver->last_source - receiver->first_source);
 	__u32 hash = bpf_get_hash_recalc(skb);
 
 	if (!ports)
-		return bpf_htons(underlay->first_source);
+		return bpf_htons(receiver->first_source);
 
 	__u64 offset = (__u64)(hash ^ hash << 16) * ports >> 32;
-	__u32 fraction = (offset << 32) / ports + 1;
+	__u32 choices = 0xffffffff / (__u32)(ports * (ports + 1));
+	__u32 fraction = (offset << 32) / ports + 1 + hash % choices;
 
 	bpf_set_hash(skb, fraction ^ fraction << 16); /* the shuffle is its own inverse */
-	return bpf_htons(underlay->first_source + offset);
+	return bpf_htons(receiver->first_source + offset);
 }
 
 /*

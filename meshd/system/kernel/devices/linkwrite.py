@@ -15,6 +15,7 @@ from collections.abc import Mapping
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
+from meshd.core.plan.claims import VXLAN_SOURCE_PORTS
 from meshd.core.plan.objects import Link, Port, Vxlan
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.linkdump import IFLA_BR_MCAST_SNOOPING, IFLA_BR_STP_STATE
@@ -252,6 +253,9 @@ def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
         settings[IFLA_VXLAN_DF] = VXLAN_DF_SET
     data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _adjustable(vxlan)
     data += frames.attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
+    # The plan omits this range: it cannot be changed in place, and recreating a device would lose packets.
+    sources = linkdump.PORT_RANGE.pack(VXLAN_SOURCE_PORTS[0], VXLAN_SOURCE_PORTS[-1])
+    data += frames.attribute(linkdump.IFLA_VXLAN_PORT_RANGE, sources)
     return data + b"".join(frames.attribute(kind, bytes([value])) for kind, value in settings.items())
 
 

@@ -52,6 +52,7 @@ def rig(monkeypatch):
     monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
     monkeypatch.setattr(underlay, "obstacle", lambda _: "")
     monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=False, foreign=False))
+    monkeypatch.setattr(underlay, "source_ports", lambda *_: (40000, 40009))
     monkeypatch.setattr(filters, "queues", lambda _: {})
     for name in ("attach", "detach"):
         monkeypatch.setattr(filters, name, lambda *_: None)
