@@ -252,7 +252,7 @@ class Datapath:
 
 def _location(entry: Entry, index: int, source_ports: tuple[int, int]) -> Location:
     vtep = entry.vtep if len(entry.vtep) == 4 else b""
-    return Location(index, entry.mac, vtep, entry.publishes, bool(entry.vtep), source_ports)
+    return Location(index, entry.mac, vtep, entry.nat_target, bool(entry.vtep), source_ports)
 
 
 def _conntrack_is_strict() -> bool:

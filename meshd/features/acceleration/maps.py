@@ -20,7 +20,7 @@ PATHS = ("redirected", "encapsulated", "decapsulated", "sampled", "tracked", "un
 
 _U32 = struct.Struct("=I")
 _ADDRESS = struct.Struct("=II16s")  # VNI, IP version, address
-_LOCATION = struct.Struct("=I4sI6s??HH")  # ifindex, VTEP, serial, MAC, remote, publishes, source ports
+_LOCATION = struct.Struct("=I4sI6s??HH")  # ifindex, VTEP, serial, MAC, remote, nat_target, source ports
 _UNDERLAY = struct.Struct("=I4s2s2x")  # ifindex, VTEP, VXLAN port
 _SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHH")
 
@@ -44,7 +44,7 @@ class Location(NamedTuple):
     device: int  # the ifindex of a local endpoint's bridge port, or of the VXLAN device
     mac: bytes
     vtep: bytes = b""  # the other host's packed IPv4 address, if the programs may bypass the VXLAN device
-    publishes: bool = False  # it has published ports, so its packets to and from local endpoints are tracked
+    nat_target: bool = False  # this host translates calls to it, so its flows with local ends are tracked
     remote: bool = False  # it is on another host, which a ``vtep`` also implies
     source_ports: tuple[int, int] = (0, 0)  # from underlay.source_ports; required with a ``vtep``
 
@@ -134,7 +134,7 @@ class Maps:
         vtep = location.vtep and _ipv4(location.vtep)
         serial, remote = next(self._serials) & 0xFFFF_FFFF, location.remote or bool(vtep)
         value = _LOCATION.pack(
-            location.device, vtep, serial, location.mac, remote, location.publishes, *location.source_ports
+            location.device, vtep, serial, location.mac, remote, location.nat_target, *location.source_ports
         )
         self._put("endpoints", _key(address), value)
         self._entries[address] = location

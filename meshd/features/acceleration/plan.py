@@ -33,7 +33,10 @@ EXCLUDING = {
     ("services", "watched"): BACKEND,
     ("clamp", "mss4"): NARROW_PATH,
 }
-"""By ruleset and set: the nftables sets whose endpoints must use the bridge, and the reason."""
+"""By ruleset and set: the nftables sets whose endpoints must use the bridge, and the reason.
+
+A local backend uses it only with local endpoints, because the caller's host translates a call to a service.
+"""
 
 _HARMLESS_OPTIONS = {"default-route", allowed.OPTION, routed.OPTION, vips.OPTION}
 _PLAIN_PORTS = (Port(), Port(hairpin=True))
@@ -47,7 +50,7 @@ class Entry(NamedTuple):
     mac: bytes
     device: str  # a local endpoint's bridge port, or the VXLAN device
     vtep: bytes = b""  # the address of a remote endpoint's host
-    publishes: bool = False  # a local endpoint has published ports
+    nat_target: bool = False  # a local endpoint has published ports, or is a backend
 
     @property
     def handles(self) -> tuple[Handle, ...]:
@@ -127,18 +130,19 @@ class Plan:
         touched, self._touched = self._touched, set()
         changes: dict[EndpointId, Entry | None] = dict.fromkeys(touched)
         for id_ in touched & self._candidates.keys():
-            reason = self._reason(self._candidates[id_])
-            changes[id_] = None if reason else self._candidates[id_]
+            entry = self._candidates[id_]
+            reasons = {why for handle in entry.handles for why in self._exclusions.get(handle, ())}
             if id_ in self._local:
-                self._local[id_] = reason
+                if BACKEND in reasons:
+                    reasons.remove(BACKEND)
+                    entry = entry._replace(nat_target=True)
+                self._local[id_] = min(reasons, default="")
+            changes[id_] = None if reasons else entry
         return changes
 
     def local_reasons(self) -> Counter[str]:
         """Count this host's endpoints by the reason that keeps them on the bridge, or "". Thread-safe."""
         return Counter(self._local.copy().values())
-
-    def _reason(self, entry: Entry) -> str:
-        return min((why for handle in entry.handles for why in self._exclusions.get(handle, ())), default="")
 
     def _put_reasons(self, handle: Handle, reasons: frozenset[str]) -> None:
         if self._exclusions.pop(handle, frozenset()) != reasons:
@@ -191,7 +195,7 @@ def _local(network: Network, part: Part, id_: EndpointId) -> Entry | str:
     disputed = any(part.claims.get(claim) != id_ for claim in (endpoint.mac, *endpoint.ips))
     if disputed or len(links) != 1 or links[0].port not in _PLAIN_PORTS:
         return UNSUPPORTED
-    return Entry(network.vni, endpoint.ips, endpoint.mac, links[0].name, publishes=bool(endpoint.published))
+    return Entry(network.vni, endpoint.ips, endpoint.mac, links[0].name, nat_target=bool(endpoint.published))
 
 
 def _remote(view: View, network: Network, part: Part, id_: EndpointId) -> Entry | str:

@@ -219,7 +219,7 @@ def test_sampling_everything_leaves_a_flow_untracked(overlay):
 
 def test_only_the_local_flows_of_an_endpoint_with_published_ports_are_tracked(overlay):
     maps, address = overlay.first.maps, Address(VNI, overlay.client.ip[4])
-    assert not maps.update({address: maps.entries[address]._replace(publishes=True)})
+    assert not maps.update({address: maps.entries[address]._replace(nat_target=True)})
     with overlay.connection(4, SOCK_DGRAM, to=overlay.neighbour) as ends:
         assert count_talk(overlay, ends) == {"tracked": 10}
     with overlay.connection(4, SOCK_DGRAM) as ends:

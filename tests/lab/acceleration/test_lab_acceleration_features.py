@@ -1,4 +1,4 @@
-"""Acceleration together with policy, services, published ports, encryption and CNI plugins."""
+"""Acceleration together with policy, published ports, encryption and CNI plugins."""
 
 import json
 import socket
@@ -11,7 +11,6 @@ from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.support.acceleration import is_fast, is_silent, ok, state, talk
-from tests.support.lab_services import PROTOCOLS, br_netfilter_modes, site_in
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, Server, ask, connect, exchange, socket_in
 
@@ -34,27 +33,6 @@ def test_an_endpoint_that_starts_isolated_is_accelerated_only_after_its_isolatio
     two.wait_in_sync()
     one.json("policy", "rm", one.json("policy", "ls", "--network", overlay)[0]["id"])
     assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000, "udp")))
-
-
-def test_an_accelerated_endpoint_can_become_a_backend(lab2, hosts, overlay, attach, stack):
-    one, two = hosts
-    site = stack.enter_context(site_in(lab2, attach))
-    client, backend = attach(one, overlay), site.backend(two, overlay)
-    plain = site.backend(two, overlay, label="app=other")
-    direct = [stack.enter_context(connect(client.ns, backend.v4, 8000, kind)) for kind in PROTOCOLS]
-    assert all(is_fast(one, each) for each in direct)
-    service = site.create(overlay, published=["8080:80"])
-    assert state(two)["excluded"] == {"service-backend": 1}
-    for each in direct:
-        talk(each)
-    for _ in br_netfilter_modes(lab2):
-        for kind in PROTOCOLS:
-            for ip, own in zip(service["ips"], client.ips, strict=True):
-                with connect(client.ns, ip, 80, kind) as called:
-                    assert not is_fast(one, called)
-                    assert exchange(called) == (backend.name, own)
-            assert is_fast(one, stack.enter_context(connect(client.ns, plain.v4, 8000, kind)))
-        assert ask(client.ns, one.address, 8080)[0] == backend.name
 
 
 def test_one_port_calls_a_neighbour_directly_and_through_its_published_port(

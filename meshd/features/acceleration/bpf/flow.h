@@ -86,12 +86,12 @@ static __always_inline bool is_special_port(__be16 port)
 }
 
 /*
- * Returns whether one end can also call the other through a port that this host publishes. Conntrack has to
+ * Returns whether one end can also call the other through a published port or a service. Conntrack has to
  * know the direct flows between those ends, or it could give a translated flow the same ports.
  */
 static __always_inline bool may_be_translated(const struct packet *packet)
 {
-	return (packet->sender.publishes || packet->receiver.publishes) && !packet->sender.remote &&
+	return (packet->sender.nat_target || packet->receiver.nat_target) && !packet->sender.remote &&
 	       !packet->receiver.remote;
 }
 

@@ -20,7 +20,7 @@ struct location {
 	__u32 serial;	/* differs for each entry that the daemon writes */
 	__u8 mac[ETH_ALEN];
 	__u8 remote;	/* the endpoint is on another host */
-	__u8 publishes;	/* it has published ports */
+	__u8 nat_target; /* it has published ports, or is a service's backend */
 	__u16 first_source, last_source; /* the VXLAN device's range of source ports */
 };
 

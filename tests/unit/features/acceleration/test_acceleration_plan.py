@@ -70,7 +70,6 @@ def test_the_hosts_own_endpoint_stays_on_the_bridge():
     "ruleset, name, key, left",
     [
         (Ruleset("policy", chains.SETS, chains.CHAINS), "watched", names.veth(WEB), DB),
-        (rules.services(A), "watched", names.endpoint_mac(WEB), DB),
         (rules.services(A), "watched", names.endpoint_mac(DB), WEB),
         (clamp.ruleset(1), "mss4", names.endpoint_mac(DB), WEB),
     ],
@@ -82,6 +81,18 @@ def test_an_endpoint_stays_on_the_bridge_while_a_features_rules_name_it(ruleset,
     assert planned.plan.local_reasons() == {EXCLUDING[ruleset.name, name] if left == DB else "": 1}
     planned.plan.readmit(*excluded)
     assert planned.accelerated().keys() == {WEB, DB}
+
+
+def test_a_local_backend_is_accelerated_as_a_nat_target_unless_it_is_isolated():
+    planned = Planned(blue_on_two_hosts())
+    backend = exclusion("services", rules.services(A).key("watched", names.endpoint_mac(WEB)))
+    planned.plan.exclude(*backend)
+    assert planned.accelerated()[WEB].nat_target
+    assert planned.plan.local_reasons() == {"": 1}
+    planned.plan.exclude(names.veth(WEB), "isolated")
+    assert WEB not in planned.accelerated()
+    planned.plan.replace_exclusions([])
+    assert not planned.accelerated()[WEB].nat_target
 
 
 def test_an_exclusion_precedes_its_endpoint_and_outlasts_other_reasons():
