@@ -32,7 +32,10 @@ class Expiring(NamedTuple):
 
 
 class Reduced(NamedTuple):
-    """A smaller form of a feature's tables. Sets that two forms share stay in place when the form changes."""
+    """A smaller form of a feature's tables. Sets that two forms share stay in place when the form changes.
+
+    They also stay when an upgrade changes only the rules. So rename a set if its declaration changes.
+    """
 
     elements: frozenset[Element]  # the form is enough while no other set element is wanted
     sets: Mapping[str, SetSpec]  # some of the ruleset's own

@@ -60,6 +60,7 @@ while tables from this cluster's former VXLAN port exist, so that the reconciler
 UNUSED_S = 10.0  # how long an empty set keeps its rules, at least
 
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
+_OUTDATED = "outdated"  # stands for the loaded parts while the rules are another version's
 _ADDED = f"{PREFIX}added_"
 _EXTENDED = PREFIX + "extended_"
 # The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
@@ -114,7 +115,8 @@ class Firewall:
         self._siblings: dict[str, Firewall] = {}
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
         self.addition = ""  # more rules for ``extension``, which do not change its hash
-        self.forms: Sequence[str] = ()  # the texts between which the tables can change in place (nftforms.py)
+        # The texts between which the tables can change in place (nftforms.py). The full one comes first.
+        self.forms: Sequence[str] = ()
         self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
         self._extended = ""  # the chain that names the tables' extension, as last listed
         self._handles: list[
@@ -153,7 +155,8 @@ class Firewall:
 
         The text is "" if there are no tables. The text is UNKNOWN if another program has modified the rules.
         It is also UNKNOWN if the tables were created neither from the text that we last wrote nor from the
-        text ``candidate`` or one of ``forms``. Raises KernelError.
+        text ``candidate`` or one of ``forms``. Another version's tables count as a reduced form if they have
+        its sets, and the next ``change`` replaces their rules. Raises KernelError.
         """
         epoch = self.socket.epoch()
         if epoch == self._epoch:
@@ -172,15 +175,16 @@ class Firewall:
             if (
                 seal is None
                 or seal[1] != listing
-                or seal[0] not in texts
+                or not (text := texts.get(seal[0]) or nftforms.with_sets(self.forms[1:], self._objects))
                 or self._former_tables(held := self.read_elements())
             ):
                 self._epoch = None
                 return UNKNOWN, {}
             if self._text:
                 self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
-            self._text, self.elements = texts[seal[0]], held
-            self._parts, self._pruned_for, self._sizes = seal[2], None, _sizes(held)
+            self._text, self.elements = text, held
+            self._parts = seal[2] if seal[0] in texts else _OUTDATED
+            self._pruned_for, self._sizes = None, _sizes(held)
             self._adopted |= handles != self._handles
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
                 self._restore_learned()
@@ -315,7 +319,7 @@ class Firewall:
     def _load_needed_parts(self) -> None:
         """Bring the loaded parts of the text up to date, and keep all set elements. Raises KernelError."""
         text = self._text
-        if not (text and self._pruner.conditions(text)):
+        if not text or not (self._pruner.conditions(text) or self._parts == _OUTDATED):
             return
         holding = self._holding(text, {*self._sizes, *self._emptied})
         if holding == self._pruned_for:

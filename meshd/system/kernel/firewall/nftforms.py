@@ -5,7 +5,7 @@ the new ones. So the sets and chains that both forms have stay in the kernel, an
 """
 
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 KINDS = ("chain", "set", "map")
@@ -28,6 +28,15 @@ def declared(script: str) -> Iterator[Object]:
             family = word
         else:
             yield Object(kind, family, word)
+
+
+def with_sets(scripts: Iterable[str], existing: Sequence[Object]) -> str:
+    """Return the script that declares exactly the existing sets and maps, or "" if none does."""
+
+    def sets(objects: Iterable[Object]) -> set[Object]:
+        return {each for each in objects if each.kind != "chain"}
+
+    return next((script for script in scripts if sets(declared(script)) == sets(existing)), "")
 
 
 def clearing(table: str, existing: Sequence[Object], script: str, emptied: Container[str]) -> str:
