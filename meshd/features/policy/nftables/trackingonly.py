@@ -6,6 +6,11 @@ replaces the rules and keeps the sets. tests/kernel/policy/test_kernel_tracking_
 
 A TCP segment with data leaves after one test. A bare ACK needs lookups: it completes a handshake, restores a
 connection whose reset was ignored, and keeps an idle connection's entry from expiring.
+
+Evaluating the rules costs a short connection more than updating the sets. The kernel reads, masks and
+compares an aligned word of a header inline, but calls a function for a narrower mask and for each ``meta``
+test, including those that nft adds before a named field. So the rules for TCP test raw words, and each
+IP version has its own chains.
 """
 
 from collections.abc import Sequence
@@ -20,9 +25,24 @@ from meshd.features.policy.nftables.fragments import BACK, render, words
 from meshd.features.policy.nftables.tracking import log_statement
 from meshd.model import text_mac
 
-_DATA = "tcp flags & (fin | syn | rst | psh) == psh accept"
-# The same for IPv4 alone. The kernel reads raw fields inline, which saves 1 % of a round trip.
-_IPV4_DATA = '@th,104,8 & 0xf == 0x8 @nh,72,8 6 accept comment "TCP data"'
+_FIN, _SYN, _RST, _PSH, _ACK = 1, 2, 4, 8, 16
+
+
+def _flags(mask: int, operator: str, value: int) -> str:
+    """Return the raw form of ``tcp flags & mask OPERATOR value``. It does not test the protocol."""
+    return f"@th,96,32 & {mask << 16:#x} {operator} {value << 16:#x}"
+
+
+_SEGMENTS = {
+    "is_control": _flags(_FIN | _SYN | _RST, "!=", 0),
+    "is_opening": _flags(_SYN | _ACK, "==", _SYN),
+    "has_syn": _flags(_SYN, "!=", 0),
+    "has_rst": _flags(_RST, "!=", 0),
+    "no_rst": _flags(_RST, "==", 0),
+    "no_fin_or_rst": _flags(_FIN | _RST, "==", 0),
+}
+_IS_DATA = _flags(_FIN | _SYN | _RST | _PSH, "==", _PSH)
+_IS_TCP = {4: "@nh,72,8 6", 6: "meta l4proto tcp"}  # the test for IPv6 suits both versions
 
 # The base chains have the names and priorities of those in chains.py, so they stay hooked when rules change.
 _HOOKS = f"""
@@ -51,12 +71,12 @@ iifname . meta l4proto . th sport != @m_to_services jump m_out
 
 _PACKET = """
 	chain m_$way {
+		$is_tcp meta protocol $ip goto m_tcp_$here
 		meta l4proto udp $flow @m_flows_$way$v update @m_flows_$way$v { $flow } return
 		meta l4proto udp $flow @m_flows_$back$v update @m_flows_$back$v { $flow } return
 		meta protocol != $families return
 		[4] ip frag-off & 0x1fff != 0 return
 		[6] frag frag-off != 0 return
-		meta l4proto tcp goto m_tcp_$way
 		[in] meta mark & $vouched != 0 return # with inet _kubeproxy
 		ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 return
 		meta l4proto != { udp, sctp } goto m_portless_$way
@@ -92,53 +112,60 @@ _PACKET = """
 		meta l4proto $ported update @m_brief_$way$v { $any_flow } return
 		meta l4proto != $ported update @m_brief_$way$v { $portless_flow }
 	}
+"""
 
-	chain m_tcp_$way {
+_TCP = """
+	chain m_tcp_$here {
+		[4] @nh,32,32 & 0x1fff != 0 return comment "later fragment"
+		[6] frag frag-off != 0 return
 		[in] $cls $health update @m_checks$v { $flow } $cls set $passes return
-		tcp flags & (fin | syn | rst) != 0 goto m_control_$way
+		$is_opening goto m_syn_$here comment "SYN"
+		$is_control goto m_control_$here comment "SYN-ACK, FIN or RST"
 		$flow @m_open_$way$v $flow != @m_reused$v update @m_open_$way$v { $flow } return
 		$flow @m_open_$back$v $flow != @m_reused$v update @m_open_$back$v { $flow } return
-		$any_flow @m_brief_$way$v goto m_establish_$way
+		$any_flow @m_brief_$way$v goto m_establish_$here
 	}
 
-	chain m_control_$way {
-		tcp flags & (syn | ack) == syn goto m_briefly_$way
-		tcp flags & syn == syn $any_flow @m_brief_$back$v jump m_answered_$way
-		tcp flags & (fin | rst) == 0 return
-		tcp flags & rst == 0 $any_flow @m_brief_$way$v jump m_establish_$way
-		$flow @m_open_$way$v jump m_end_request_$way
-		$flow @m_open_$back$v goto m_end_reply_$way
+	chain m_syn_$here {
+		[in] update @m_brief_rates$v { $peer limit rate over $brief_rate } return
+		update @m_brief_rates_$way { $device limit rate over $brief_total } return
+		update @m_brief_$way$v { $any_flow }
 	}
 
-	chain m_answered_$way {
+	chain m_control_$here {
+		$has_syn $any_flow @m_brief_$back$v jump m_answered_$here
+		$no_fin_or_rst return
+		$no_rst $any_flow @m_brief_$way$v jump m_establish_$here
+		$flow @m_open_$way$v jump m_end_$request
+		$flow @m_open_$back$v goto m_end_$reply
+	}
+
+	chain m_answered_$here {
 		$flow @m_open_$way$v $log_end delete @m_open_$way$v { $flow }
 		$flow @m_open_$back$v update @m_open_$back$v { $flow } $log_reopen update @m_reused$v { $flow }
-		$flow @m_closed_$back$v update @m_reused$v { $flow }
-		delete @m_brief_$way$v { $any_flow }
-		delete @m_half_in$v { $flow } delete @m_half_out$v { $flow }
-		delete @m_closed_in$v { $flow } delete @m_closed_out$v { $flow }
+		$flow @m_closed_$back$v delete @m_closed_$back$v { $flow } update @m_reused$v { $flow }
+		delete @m_brief_$way$v { $any_flow } delete @m_closed_$way$v { $flow } $delete_halves
 	}
 
-	chain m_establish_$way {
+	chain m_establish_$here {
 		$flow @m_reused$v $flow @m_open_$way$v return
 		[in] update @m_open_rates$v { $peer limit rate over $open_rate } $postpone return
-		meta protocol $ip update @m_open_rates_$way { $device limit rate over $open_total } $postpone return
+		update @m_open_rates_$way { $device limit rate over $open_total } $postpone return
 		add @m_open_$way$v { $flow } delete @m_brief_$way$v { $any_flow } $log_open return
 		$postpone
 	}
 """
 
 _END = """
-	chain m_end_$sender {
-		$flow @m_reused$v update @m_reused$v { $flow } goto m_linger_$sender
-		tcp flags & rst == 0 $flow != @m_half_$back$v add @m_half_$way$v { $flow } return
-		tcp flags & rst == rst update @m_brief_$opened$v { $any_flow }
-		delete @m_half_in$v { $flow } delete @m_half_out$v { $flow }
-		delete @m_open_$opened$v { $flow } $log_end update @m_closed_$opened$v { $flow }
+	chain m_end_$role {
+		$flow @m_reused$v update @m_reused$v { $flow } goto m_linger_$role
+		$no_rst $flow != @m_half_$back$v add @m_half_$way$v { $flow } return
+		$has_rst update @m_brief_$opened$v { $any_flow }
+		$delete_halves delete @m_open_$opened$v { $flow } $log_end update @m_closed_$opened$v { $flow }
 	}
 
-	chain m_linger_$sender {
-		tcp flags & rst == rst update @m_open_$opened$v { $flow timeout $linger } $log_end return
+	chain m_linger_$role {
+		$has_rst update @m_open_$opened$v { $flow timeout $linger } $log_end return
 		$sent @m_fins_$back update @m_open_$opened$v { $flow timeout $linger } $log_end return
 		update @m_open_$opened$v { $flow timeout $half_closed } update @m_fins_$way { $acknowledged }
 	}
@@ -155,15 +182,17 @@ def sets(versions: Sequence[int]) -> dict[str, SetSpec]:
 def chains(versions: Sequence[int]) -> str:
     """Return the chains for these IP versions, and the sets that only they use."""
     text = tracking.rate_sets(versions) + reusedports.sets(versions) + TO_SERVICES
-    text += _HOOKS.replace("$data", _DATA if 6 in versions else _IPV4_DATA)
+    text += _HOOKS.replace("$data", f'{_IS_DATA} {_IS_TCP[max(versions)]} accept comment "TCP data"')
     for way, back in BACK.items():
-        text += _render(_PACKET + _END, way, way, versions) + _render(_END, way, back, versions)
+        text += _render_shared(_PACKET, way, versions)
+        for version in versions:
+            text += render(_TCP + _END, _words(way, version, way)) + render(_END, _words(way, version, back))
     return text
 
 
-def _render(template: str, way: str, opened: str, versions: Sequence[int]) -> str:
-    """Fill in a template. The IP versions share the chains, so a rule that names one is repeated for each."""
-    each_version = [_words(way, version, opened) for version in versions]
+def _render_shared(template: str, way: str, versions: Sequence[int]) -> str:
+    """Fill in chains that the IP versions share. A rule that names a version is repeated for each."""
+    each_version = [_words(way, version, way) for version in versions]
     families = "{ " + ", ".join(said["ip"] for said in each_version) + " }"
     return "".join(
         "".join(dict.fromkeys(render(line, said, families=families) for said in each_version))
@@ -172,9 +201,12 @@ def _render(template: str, way: str, opened: str, versions: Sequence[int]) -> st
 
 
 def _words(way: str, version: int, opened: str) -> dict[str, str]:
-    said = words(way, version, opened) | tracking.rates(way) | reusedports.linger_words(way)
+    said = words(way, version, opened) | tracking.rates(way) | reusedports.linger_words(way) | _SEGMENTS
+    if version == 4:
+        said["any_flow"] = said["any_flow"].replace("meta l4proto", "ip protocol")
     return said | {
-        "sender": said["role"].removesuffix(said["v"]),
+        "is_tcp": _IS_TCP[version],
+        "delete_halves": render("delete @m_half_in$v { $flow } delete @m_half_out$v { $flow }", said),
         "ported": PORTED,
         "health": HEALTH_CHECK,
         "vouched": str(marks.POD_VERDICT),
