@@ -5,11 +5,13 @@ import itertools
 import socket
 import struct
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
 
+from meshctl.lab.host import wait_for
 from meshd.core.plan import names
 from meshd.core.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
 from meshd.core.plan.served import SERVICES_MAC
@@ -19,7 +21,7 @@ from meshd.features.policy.nftables.reusedports import LINGER_S
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S
 from meshd.system.kernel.firewall import nflog
 from tests.support.policy import Model, id_of, ips, port
-from tests.support.policy_bridge import Call, flow
+from tests.support.policy_bridge import LIMIT_S, Call, flow
 
 FIN, SYN, RST, PSH, ACK = 1, 2, 4, 8, 16
 TCP, UDP, SCTP, GRE = 6, 17, 132, 47
@@ -174,6 +176,46 @@ def test_connections_that_open_while_the_rules_change_are_remembered(site):
     assert {each.carries(True) for each in opening.result()} == {(True, True)}
 
 
+def load_other_version(site):
+    """Load tables that differ from this version's in one rule."""
+    other = site.restarted()
+    other.reduced = [
+        form._replace(chains={"bridge": form.chains["bridge"].replace("TCP data", "another version")})
+        for form in other.reduced
+    ]
+    site.host.call(site.kernel.tables_of(other).change, other.wanted())
+    assert "another version" in ruleset(site)
+    site.in_kernel = site.kernel.tables_of(site.tables)
+
+
+@pytest.mark.guest
+def test_an_upgrade_replaces_the_rules_and_leaves_the_sets_in_place(site):
+    def sets():
+        listing = site.host.run("nft", "-a", "-t", "list", "ruleset").stdout
+        return [line for line in listing.splitlines() if line.startswith(("table", "\tset"))]
+
+    load_other_version(site)
+    before = sets()
+    site.write()
+    assert "another version" not in ruleset(site)
+    assert sets() == before != []
+    assert site.host.call(site.in_kernel.findings, None) == ([], [])
+
+
+def test_connections_survive_the_reload_of_a_ruleset_that_another_version_had_written(site):
+    load_other_version(site)
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    site.host.call(site.copy.listen)
+    call = site.call(flow(3, 2), source_port=700)
+    assert call.completes(True)
+    site.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert "another version" not in ruleset(site)
+    site.isolate("c3")
+    site.write()
+    assert call.carries(True) == (True, True)
+
+
 def test_a_restarted_daemon_keeps_the_verdicts_until_its_records_are_in_sync(site):
     isolation = site.isolate("c3")
     site.write()
@@ -206,6 +248,24 @@ def test_connections_that_are_older_than_a_flush_follow_a_later_isolation(site):
     site.isolate("c3")
     site.write()
     assert (opened.carries(True), served.carries(False)) == ((True, True), (False, False))
+
+
+@pytest.mark.parametrize("compressed", [True, False], ids=["killed", "stopped"])
+def test_the_next_daemon_restores_the_open_connections_from_a_saved_log(site, compressed):
+    kept, ended = (site.call(flow(3, 2, "tcp", number)) for number in (80, 81))
+    assert kept.completes(True)
+    assert ended.completes(True)
+    time.sleep(0.2)  # the kernel sends the log in batches
+    site.host.call(lambda: site.copy.save(compressed=compressed))
+    site.copy.close()
+    site.host.call(site.copy.listen)
+    assert not site.copy.is_behind
+    ended.close()
+    wait_for("the connection's end is logged", LIMIT_S, lambda: site.copy.is_behind)
+    expected = site.host.call(site.in_kernel.counters, "open_out4").keys()
+    site.flush()
+    assert site.host.call(site.in_kernel.counters, "open_out4").keys() == expected
+    assert len(expected) == 1
 
 
 def test_ipv6_connections_survive_the_reload_of_a_ruleset_that_was_saved_without_ipv6(site):

@@ -1,5 +1,6 @@
 """Open connections under a policy, through address translation, restarts, flushes and changes of version."""
 
+import time
 from contextlib import ExitStack, closing
 
 import pytest
@@ -15,6 +16,7 @@ from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 pytestmark = pytest.mark.long
 
 BEFORE_TRACKING, PREVIOUS = "a8b0113", "ffeedbf2"
+OTHER_TRACKING = "5d646a5f"  # has other rules for the same sets, and cannot read a compressed log
 HIGH = 50051
 
 
@@ -224,6 +226,37 @@ def test_connections_without_a_policy_are_known_after_a_change_of_version(
         finally:
             host.stop()
             host.start()
+
+
+@pytest.mark.parametrize("flushed", [False, True], ids=["kept", "flushed"])
+@pytest.mark.parametrize("options", [(), ("--ipv6",)], ids=["ipv4", "dual"])
+def test_connections_are_known_after_a_rollback_and_an_upgrade_that_change_the_tracking_rules(
+    lab2, new_network, serving, stack, options, flushed
+):
+    host, network, opened = lab2.hosts[1], new_network(*options), []
+    web, db = serving(lab2.hosts[0], "web", network=network), serving(host, "db", network=network)
+
+    def table():
+        return host.run("nft", "-a", "-t", "list", "table", "bridge", "meshd_policy").stdout
+
+    def restart(*version):
+        opened.append(stack.enter_context(connect(db.ns, web.v6 if options else web.v4, HIGH)))
+        assert exchange(opened[-1])
+        time.sleep(0.2)  # the kernel sends the log in batches
+        host.stop()
+        if flushed:
+            host.run("nft", "flush ruleset")
+        host.start(*version)
+        host.wait_in_sync()
+        return table()
+
+    wait_for("the verdicts of earlier tests to go", NOTICED_S, lambda: "m_watched" not in table())
+    with released_package(lab2, OTHER_TRACKING) as old:
+        before, after = restart(old), restart()
+    assert ("m_syn_in4" in before, "m_syn_in4" in after) == (False, True)
+    assert flushed or before.splitlines()[0] == after.splitlines()[0], "the upgrade has recreated the table"
+    policy(lab2, "isolate", network, "--select", "db")
+    assert all(map(exchange, opened))
 
 
 def test_the_next_owner_of_an_address_cannot_answer_flows_to_the_last_one(lab2, overlay, attach, stack):

@@ -1,13 +1,17 @@
 """Keeps a copy of the tracked connections outside nftables, so that they survive `nft flush ruleset`.
 
 The copy consists of dumps of the sets, and of the rules' log of the entries that they have added and deleted
-since. Both stay as raw bytes until they are needed, so a connection costs the daemon next to nothing. A dump
-can miss entries while the set changes, which is why the previous one is kept too.
+since. Neither is parsed until it is needed. A dump can miss entries while the set changes, which is why the
+previous one is kept too.
+
+The log has about 450 bytes for each connection, even for one that has ended, so it is kept compressed. That
+is cheaper than more frequent dumps, in which the kernel also visits the entries that it has yet to free.
 """
 
 import contextlib
 import errno
 import threading
+import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
@@ -29,7 +33,7 @@ from meshd.system.kernel.netlink import netlink
 
 log = structlog.get_logger()
 
-LOG_BYTES = 8 << 20  # a log of this size asks for a new dump; at twice the size it stops growing
+LOG_BYTES = 8 << 20  # a log of this size asks for a new dump; at three times the size it stops growing
 # The most connections of endpoints that are not isolated to restore. Loading them delays the repair.
 RESTORED_OPEN_MAX = 20_000
 
@@ -41,7 +45,32 @@ class Period(msgspec.Struct, array_like=True):
     """A dump of the sets, and the log from just before that dump until the next one."""
 
     dump: dict[str, list[bytes]] = {}
-    log: list[bytes] = []
+    log: list[bytes] = []  # the start of the log, as a stopping daemon has saved it
+    compressed: list[bytes] = []  # the rest of the log
+    compressed_from: int = 0  # the size of that rest before compression
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the whole log, without compression."""
+        return sum(map(len, self.log)) + self.compressed_from
+
+    def record(self, chunks: Iterable[bytes]) -> None:
+        """Add buffers to the log. Discard those that exceed its limit."""
+        compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED), []
+        limit = 3 * LOG_BYTES - sum(map(len, self.log))
+        for chunk in chunks:
+            if self.compressed_from < limit:
+                self.compressed_from += len(chunk)
+                parts.append(compressor.compress(chunk))
+        if parts:
+            self.compressed.append(b"".join([*parts, compressor.flush()]))
+
+    def whole_log(self) -> Iterator[bytes]:
+        """Yield the log's buffers, oldest first."""
+        yield from self.log
+        for block in self.compressed:
+            with contextlib.suppress(zlib.error):  # a damaged file must not prevent the repair of the rules
+                yield zlib.decompress(block)
 
 
 class Connections:
@@ -54,8 +83,18 @@ class Connections:
         self._log: nflog.PacketLog | None = None
         self._periods = [Period()]
 
-    def listen(self) -> int:
-        """Take in what the rules have logged. Return the log's size in bytes since the last dump."""
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``listen`` has anything to do. Does not block."""
+        return self._log is None or not self._log.is_empty()
+
+    @property
+    def needs_dump(self) -> bool:
+        """Whether the log has grown to LOG_BYTES since the last dump. Does not block."""
+        return self._periods[-1].log_bytes >= LOG_BYTES
+
+    def listen(self) -> None:
+        """Take in what the rules have logged."""
         with self._lock:
             if self._log is None:
                 with contextlib.suppress(OSError, msgspec.MsgspecError):
@@ -65,11 +104,8 @@ class Connections:
                     self._log = nflog.PacketLog(CONNECTION_LOG_GROUP)
                 except KernelError as error:
                     log.debug("new connections cannot be followed", error=error.what)
-                    return 0
-            chunks, size = self._log.take(), sum(map(len, self._periods[-1].log))
-            if size < 2 * LOG_BYTES:
-                self._periods[-1].log += chunks
-            return size + sum(map(len, chunks))
+                    return
+            self._periods[-1].record(self._log.take())
 
     def refresh(self) -> dict[str, list[bytes]]:
         """Dump the sets, and return the dump. Raises KernelError."""
@@ -81,13 +117,16 @@ class Connections:
         self.save()
         return dump
 
-    def save(self) -> None:
-        """Write the copy to its file, for the next daemon."""
+    def save(self, *, compressed: bool = True) -> None:
+        """Write the copy to its file, for the next daemon. Release 0.2.1807 ignores a compressed log."""
         self.listen()
         with self._lock, contextlib.suppress(OSError):
+            periods = self._periods
+            if not compressed:
+                periods = [Period(each.dump, [*each.whole_log()]) for each in periods]
             draft = self._path.with_suffix(".new")
             draft.touch(0o600)
-            draft.write_bytes(msgspec.msgpack.encode(self._periods))
+            draft.write_bytes(msgspec.msgpack.encode(periods))
             draft.replace(self._path)
 
     def close(self) -> None:
@@ -166,7 +205,7 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
         for entry, usage in entries({name: period.dump.get(name, ()) for name in LASTING}):
             if elements.fits(SETS[entry.set], entry.key, b"") and not is_lingering(entry, usage):
                 add(entry)
-        for logged in nflog.parse(period.log):
+        for logged in nflog.parse(period.whole_log()):
             if (change := _change(logged, devices)) is None:
                 continue
             if change[0] == "+":

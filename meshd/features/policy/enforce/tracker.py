@@ -79,7 +79,7 @@ class Tracker:
                 self._wake = trio.Event()
         finally:
             if self._tables.tracked:
-                self._copy.save()
+                self._copy.save(compressed=False)
             self._copy.close()
 
     async def _step(self) -> None:
@@ -88,8 +88,10 @@ class Tracker:
             await self._delete(await trio.to_thread.run_sync(self._flows_of, released))
         if not self._tables.tracked:
             return
+        if self._copy.is_behind:
+            await trio.to_thread.run_sync(self._copy.listen)
         now = trio.current_time()
-        if self._copy.listen() < connections.LOG_BYTES and now < self._dump_at:
+        if now < self._dump_at and not self._copy.needs_dump:
             return
         began = time.monotonic()
         dump = await trio.to_thread.run_sync(self._copy.refresh, abandon_on_cancel=True)

@@ -1,6 +1,7 @@
 """Receives the packets that rules log to an NFLOG group. Layouts: linux/netfilter/nfnetlink_log.h."""
 
 import errno
+import select
 import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -57,16 +58,20 @@ class PacketLog:
         """Return the socket's descriptor, which is readable when packets have arrived."""
         return self._socket.fileno()
 
-    def take(self) -> list[bytes]:
-        """Return the buffers that have arrived since the last call, for ``parse``. Does not block."""
-        chunks = []
+    def is_empty(self) -> bool:
+        """Return whether ``take`` would find nothing."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        return not poll.poll(0)
+
+    def take(self) -> Iterator[bytes]:
+        """Yield the buffers that have arrived since the last call, for ``parse``. Does not block."""
         for _ in range(2 * _RECEIVE_BYTES // _BATCH_BYTES):
             try:
-                chunks.append(self._socket.recv(2 * _BATCH_BYTES))
+                yield self._socket.recv(2 * _BATCH_BYTES)
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     break
-        return chunks
 
 
 def parse(chunks: Iterable[bytes]) -> Iterator[LoggedPacket]:
