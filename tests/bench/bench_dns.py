@@ -3,7 +3,9 @@
     python tests/bench/bench_dns.py
 
 Both servers answer 1,000 names from memory, and relay other names with their cache off. Rates are answers per
-CPU second of the server, because the client runs on the same cores.
+CPU second of the server, because the client runs on the same cores. Full load favours meshd, which then handles
+queries in batches, so both servers are also measured at the same light load. Only meshd's queries pass through
+NAT, because the redirect is part of its cost.
 """
 
 import re
@@ -27,6 +29,7 @@ from meshctl.namespaces.process import signals_raised
 from meshd.core.plan.names import NAME_SERVERS
 
 NAMES, ROUNDS, SECONDS, TRIALS = 1000, 5, 3, 20
+LIGHT_RATE = 2000  # queries per second
 DNSMASQ_PORT = 5353
 SITE = wires.address(wires.GATEWAY_NUMBER)
 
@@ -134,22 +137,22 @@ def rates(lab: Lab, folder: Path) -> None:
 def compare(
     what: str, ns: str, servers: Mapping[str, tuple[int, str, int]], questions: Path, sockets: int = 1
 ) -> None:
-    """Print answers per CPU second, and the p99 at half load. ``servers``: process id, address and port."""
-    found: dict[str, list[float]] = {each: [] for each in servers}
-    reached: dict[str, int] = {}
-    for _ in range(ROUNDS):
-        for each, (pid, server, port) in servers.items():
-            used = cpu_s(pid)
-            answers = perf(ns, server, port, questions, 0, sockets).answered
-            found[each].append(answers / max(cpu_s(pid) - used, 0.01))
-            reached[each] = answers // SECONDS
-    for each, values in found.items():
-        show(f"{what}: answers per CPU second, {each}", values, "/s")
-    medians = [statistics.median(values) for values in found.values()]
-    print(f"  meshd / dnsmasq: {medians[0] / medians[1]:.2f}", flush=True)
-    for each, (_, server, port) in servers.items():
-        late = [perf(ns, server, port, questions, reached[each] // 2, sockets).p99_ms for _ in range(3)]
-        show(f"{what}: p99 at half load, {each}", late, "ms")
+    """Print answers per CPU second at full and at light load. ``servers``: process id, address and port."""
+    for load, rate in (("full load", 0), (f"{LIGHT_RATE}/s", LIGHT_RATE)):
+        found: dict[str, list[float]] = {each: [] for each in servers}
+        late: dict[str, list[float]] = {each: [] for each in servers}
+        for _ in range(ROUNDS):
+            for each, (pid, server, port) in servers.items():
+                used = cpu_s(pid)
+                run = perf(ns, server, port, questions, rate, sockets)
+                found[each].append(run.answered / max(cpu_s(pid) - used, 0.01))
+                late[each].append(run.p99_ms)
+        for each in servers:
+            show(f"{what}, {load}: answers per CPU second, {each}", found[each], "/s")
+            if rate:
+                show(f"{what}, {load}: p99, {each}", late[each], "ms")
+        medians = [statistics.median(values) for values in found.values()]
+        print(f"  meshd / dnsmasq: {medians[0] / medians[1]:.2f}", flush=True)
 
 
 def news(lab: Lab) -> None:
