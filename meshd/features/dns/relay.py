@@ -13,8 +13,9 @@ import select
 import socket
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import trio
 
 from meshd.features.dns import message
@@ -36,7 +37,7 @@ _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IP
 """IP_RECVERR and IPV6_RECVERR. Without them a socket does not report "host unreachable"."""
 
 
-class Route(NamedTuple):
+class Route(msgspec.Struct, frozen=True):
     """Where a query is relayed to."""
 
     servers: list[str]  # tried in this order
@@ -87,7 +88,7 @@ class Relay:
         """
         return peer in self._joinable
 
-    def join(self, peer: Any, packet: bytes) -> bool:
+    def join(self, peer: Any, packet: bytes, now: float) -> bool:
         """Relay a query on the upstream socket of an unanswered query from the same client address and port.
 
         Returns False, without relaying, if there is no such socket or it already has too many queries.
@@ -97,12 +98,14 @@ class Relay:
             return False
         self._unsent.append((query.sockets[0], packet))
         query.ids.append(packet[:2])
-        query.due = trio.current_time() + EXPIRY_S
+        query.due = now + EXPIRY_S
         return True
 
-    def start(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
+    def start(
+        self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None], now: float
+    ) -> None:
         """Relay a query from a new upstream socket. ``respond`` is called to send the reply to the client."""
-        query, now = _Query(peer, packet, route, respond), trio.current_time()
+        query = _Query(peer, packet, route, respond)
         if self._shares.admit(peer[0], query, now):
             if route.flow is not None:
                 self._joinable[peer] = query
@@ -123,6 +126,8 @@ class Relay:
         for query, reply in self._replies:
             query.respond(reply)
         self._unsent, self._replies = [], []
+        if self._waiting:
+            self._busy.set()
 
     async def run(self) -> None:
         """Pass the upstream servers' replies back to the clients, until cancelled."""
@@ -167,7 +172,6 @@ class Relay:
             query.sockets.append(sock)
             query.due = now + (FAILOVER_S if query.servers else EXPIRY_S)
             self._waiting[sock.fileno()] = sock, query
-            self._busy.set()
             return
         if not query.sockets:
             told = query.flow is not None and send_unreachable(query.flow)

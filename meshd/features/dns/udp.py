@@ -148,20 +148,21 @@ class UdpServer:
         return True
 
     def _relay_all(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
-        relay = self.relay
+        relay, now = self.relay, trio.current_time()
         relay.asked = True
         peers = {peer for _, peer in queries if not relay.is_open(peer)}
         routes = {peer: self._router(socket.IPPROTO_UDP, local, peer) for peer in peers}
+        watches = {source: self._directory.watch_of(source) for source in {peer[0] for _, peer in queries}}
         for packet, peer in queries:
             # A watched client's queries share no socket, so that no reply can pass for that to another query.
-            watch = self._directory.watch_of(peer[0])
-            if watch or not relay.join(peer, packet):
+            watch = watches[peer[0]]
+            if watch or not relay.join(peer, packet, now):
                 route = routes.get(peer) or self._router(socket.IPPROTO_UDP, local, peer)
                 held = watch and watch.wants(packet)
                 respond = (
                     functools.partial(self._reply_when_admitted, watch) if watch and held else self._respond
                 )
-                relay.start(peer, packet, route, functools.partial(respond, local, peer))
+                relay.start(peer, packet, route, functools.partial(respond, local, peer), now)
         relay.flush()
 
     def _reply_when_admitted(self, watch: Watch, local: Any, peer: Any, reply: bytes) -> None:

@@ -155,18 +155,32 @@ class Zone:
 
     def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
         """Look up one name: as a service or an endpoint, then as a name of their replicas."""
-        having, holders = self.meaning(name, networks, client)
-        if having and self.services:
-            return [ip for network in having for ip in self.services.addresses(network, name)]
-        best = readiness.replicas(holders, self.networks, self.reach)
-        if best or is_reserved(name, networks, client.reserved):
-            return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
+        if self._is_in_use(name, networks, client):
+            having, holders = self.meaning(name, networks, client)
+            if having and self.services:
+                return [ip for network in having for ip in self.services.addresses(network, name)]
+            best = readiness.replicas(holders, self.networks, self.reach)
+            if best or is_reserved(name, networks, client.reserved):
+                return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
         label, _, short = name.partition(".")
         if label in (ALL, TASKS):
             if any(self._suffix(each) == f".{short}" and self.names.named(each, label) for each in networks):
                 return None  # this is NAME.NETWORK of a container called "tasks"
             return self._replica_addresses(label, short, networks, client)
         return self._one_replica(label, short, networks) if _BACKEND_LABEL.fullmatch(label) else None
+
+    def _is_in_use(self, name: str, networks: Collection[NetworkId], client: Client) -> bool:
+        """Return whether a service, an endpoint or the client's project has this name.
+
+        Every relayed query asks this, and ``meaning`` would take several times as long to find nothing.
+        """
+        for network in networks:
+            if self.services and self.services.addresses(network, name):
+                return True
+            for candidate in pods.candidates(name, client.namespace):
+                if self.names.named(network, candidate):
+                    return True
+        return bool(client.reserved) and is_reserved(name, networks, client.reserved)
 
     def meaning(
         self, name: str, networks: Collection[NetworkId], client: Client

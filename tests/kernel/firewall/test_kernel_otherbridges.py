@@ -8,7 +8,7 @@ import pytest
 
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.features.dns.redirect import Redirect
-from meshd.system.kernel.firewall.redirected import Flows, send_unreachable
+from meshd.system.kernel.firewall.redirected import Flow, Flows, send_unreachable
 from meshd.system.kernel.namespace import Namespace
 
 VETH = "mh00000001"
@@ -94,7 +94,7 @@ def test_a_query_arrives_from_the_meshd_address_but_not_that_of_the_next_holder_
         peer = exchange(client, meshd)
         assert peer[0] == OWN[v6]
         flow = flows.find(socket.IPPROTO_UDP if udp else socket.IPPROTO_TCP, meshd.getsockname(), peer)
-        assert flow == (OTHER[v6], 4000, SITES[v6])
+        assert flow == Flow(OTHER[v6], 4000, SITES[v6])
         if udp:
             assert netns.call(send_unreachable, flow)
             with pytest.raises(ConnectionRefusedError):

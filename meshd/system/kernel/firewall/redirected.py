@@ -4,9 +4,12 @@ Neither operation blocks, so both run on the event loop. Layouts: linux/netfilte
 """
 
 import contextlib
+import functools
 import socket
 import struct
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from meshd.core.plan.claims import UNREACHABLE_PRIORITY
 from meshd.system.kernel.firewall import conntrack as ct
@@ -21,8 +24,10 @@ _TUPLE_AT = frames.HEADER_BYTES + 4  # the offset of the first attribute in a co
 _TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for size in (4, 16)}
 """Unpacks a connection's original source, destination and source port from conntrack's answer."""
 
+_address_text = functools.lru_cache(256)(socket.inet_ntop)  # the same few addresses recur in every lookup
 
-class Flow(NamedTuple):
+
+class Flow(msgspec.Struct, frozen=True):
     """A redirected DNS connection, with the addresses that it had before NAT."""
 
     client: str
@@ -62,8 +67,7 @@ class Flows:
         if frames.HEADER.unpack_from(answer)[1] == frames.NLMSG_ERROR:
             return None
         client, server, port = _TUPLES[len(ip)].unpack_from(answer)
-        source = peer[0] if client == ip else socket.inet_ntop(family, client)
-        return Flow(source, port, socket.inet_ntop(family, server))
+        return Flow(_address_text(family, client), port, _address_text(family, server))
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
