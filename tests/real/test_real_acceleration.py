@@ -203,6 +203,18 @@ def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(pa
         wait_for("the table is gone", lambda: "meshd_closing" not in one.sh("nft list tables"), UNIT_S)
 
 
+def test_the_nics_qdisc_outlasts_a_stop_but_not_the_package(packages):
+    with ExitStack() as stack:
+        lan = BootedLan(1)
+        stack.callback(lan.remove)
+        form(lan, packages[VERSION])
+        (host,) = lan.hosts
+        host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
+        wait_active(host)
+        assert "clsact" in host.sh("systemctl stop meshd && tc qdisc")
+        assert "clsact" not in host.sh("dpkg --remove meshd && tc qdisc")
+
+
 @pytest.mark.remedy("acceleration-inactive")
 def test_status_says_how_to_start_the_helper(packages):
     lan = BootedLan(1)

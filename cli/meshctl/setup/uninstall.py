@@ -59,6 +59,8 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     if here and systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
         _run_script(dockernetworks.command(*(["purge"] if purge else ["warn", "meshctl uninstall --purge"])))
+        if not purge:
+            _run_script(["/bin/sh", str(install.units_directory() / "forget"), "--only-nic-filters"])
     if purge:
         removed += _purge(root)
     elif here and (left := _count_attached()):

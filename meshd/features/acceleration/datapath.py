@@ -4,7 +4,7 @@ import functools
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from meshd.core.plan.changes.findings import WHY_ABSENT
@@ -48,7 +48,6 @@ class Datapath:
         self._queues: dict[int, set[str]] = {}  # the devices' qdiscs at the last comparison
         self._spared: set[str] = set()
         self._me: HostFacts | None = None
-        self._nic = 0  # the ifindex of the NIC that has a filter
         self._objection = ""
         self._running = False
         self._switches = threading.Lock()  # guards ``_held`` and the programs' settings
@@ -106,7 +105,8 @@ class Datapath:
             (self._plan.exclude if spared else self._plan.readmit)(port, plan.TC)
             self._write()
             if spared and (index := self._netlink.index_of(port)):
-                self._detach(index)
+                self._usable.pop(index, None)
+                filters.detach(self._netlink, index, self._vxlan_port)
 
     # --- the feature's calls --------------------------------------------------------------------------------
     def hold_tunnel(self) -> None:
@@ -141,13 +141,13 @@ class Datapath:
         return self._maps.counters()
 
     def close(self) -> None:
-        """Stop the programs, and detach them from the NIC, which is not meshd's. May be repeated."""
+        """Stop the programs. May be repeated.
+
+        The filters stay for the next daemon, because a NIC drops packets while its qdisc is added or deleted.
+        """
         self._stop()  # the kernel ends the programs only some time after ``close``
         self._maps.close()
-        nic, self._nic = self._nic, 0
-        with closing(self._netlink), suppress(KernelError):
-            if nic:
-                self._detach(nic)
+        self._netlink.close()
 
     # --- writing --------------------------------------------------------------------------------------------
     @contextmanager
@@ -222,13 +222,9 @@ class Datapath:
             self._usable[index] = not seen.foreign
         return self._usable[index]
 
-    def _detach(self, index: int) -> None:
-        self._usable.pop(index, None)
-        filters.detach(self._netlink, index, self._vxlan_port)
-
     def _choose_tunnel(self) -> None:
         """Let the programs encapsulate packets if nothing speaks against it."""
-        me, before = self._me, self._nic
+        me = self._me
         index = (self._netlink.index_of(me.nic) or 0) if me and me.nic else 0
         if me is None or not index:
             reason = "the host's interface is unknown"
@@ -238,15 +234,7 @@ class Datapath:
             reason = (IPSEC if ipsec.has_policies() else "") or underlay.obstacle(me.nic) or self._objection
         if not reason and not self._attach(index, "nic"):
             reason = "another program filters the host's interface with tc"
-        if me is None or reason:
-            self._set_underlay(None)
-            # An idle filter stays, because adding or deleting its qdisc drops the NIC's queued packets.
-            self._nic = before if before == index else 0
-        else:
-            self._set_underlay(Underlay(index, me.vtep, self._vxlan_port))
-            self._nic = index
-        if before not in (0, self._nic):
-            self._detach(before)
+        self._set_underlay(None if me is None or reason else Underlay(index, me.vtep, self._vxlan_port))
         self.report = Report(kernel_tunnel=reason)
 
 

@@ -44,7 +44,7 @@ class Session:
 
     async def run(self) -> None:
         """Accelerate until cancelled. Failures are reported, and then retried at growing intervals."""
-        pause_s = RETRY_S[0]
+        cluster, pause_s = self._cluster, RETRY_S[0]
         try:
             while True:
                 self._retry = trio.Event()
@@ -57,8 +57,11 @@ class Session:
                     await self._retry.wait()
                 pause_s = min(2 * pause_s, RETRY_S[1])
         finally:
-            self._cluster.alarms.clear(INACTIVE)
-            self._cluster.alarms.clear(firewalls.STATEFUL)
+            cluster.alarms.clear(INACTIVE)
+            cluster.alarms.clear(firewalls.STATEFUL)
+            if cluster.left.is_set() or not cluster.settings.acceleration.enabled:
+                with trio.CancelScope(shield=True):
+                    await leftovers.remove(cluster.reconciler, self._rules, cluster.settings.vxlan.port)
 
     def retry(self) -> None:
         """Load the programs at once if that has failed, or else check the host again."""
@@ -99,12 +102,8 @@ class Session:
         await reconciler.set_bypass(None)
         self._rules.set_wanted(wanted=False)
         await reconciler.in_kernel_thread(datapath.close)  # in case it never became the bypass
-        if cluster.settings.acceleration.enabled and not cluster.left.is_set():
-            # A daemon that is stopping has no time to detach a thousand filters. The next one replaces them.
-            with suppress(KernelError):
-                await reconciler.remove_ruleset(self._rules)
-        else:
-            await leftovers.remove(reconciler, self._rules, cluster.settings.vxlan.port)
+        with suppress(KernelError):
+            await reconciler.remove_ruleset(self._rules)
 
     async def review_tunnel(self) -> None:
         """Decide again whether the programs may encapsulate packets."""

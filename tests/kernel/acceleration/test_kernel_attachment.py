@@ -100,11 +100,14 @@ def test_the_qdisc_stays_for_a_filter_that_came_later(device, hook):
 
 
 @pytest.mark.parametrize("others", [[], ["qdisc add dev dev0 clsact"]])
-def test_a_purge_detaches_what_a_killed_daemon_has_left(device, others):
+@pytest.mark.parametrize("flags", [[], ["--only-nic-filters"]], ids=["purge", "removal"])
+def test_uninstalling_detaches_what_a_stopped_daemon_has_left(device, others, flags):
+    ip_batch(device.netns, "link add mo0 type bridge", "link set mo0 alias meshd:0")
     device.tc(*others)
     before = device.state()
     device.attach()
-    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/forget"))
+    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/forget"), *flags)
+    assert bool(device.link.index_of("mo0")) == bool(flags)
     assert device.state() == before
 
 

@@ -128,6 +128,7 @@ def test_connections_survive_a_restart(hosts, web_and_db, stack, end):
     connections = open_all(stack, *web_and_db)
     assert all(is_fast(hosts[1], each) for each in connections)
     getattr(hosts[1], end)()
+    assert filters(hosts[1], "eth0"), "the NIC would drop packets while the filter's qdisc is deleted"
     for each in connections:
         talk(each)
     hosts[1].start()
@@ -140,12 +141,30 @@ def test_connections_survive_a_restart(hosts, web_and_db, stack, end):
 @pytest.mark.long
 def test_a_daemon_that_starts_with_the_setting_off_removes_the_leftovers(hosts, web_and_db):
     one, (web, _) = hosts[0], web_and_db
-    one.kill()
+    one.stop()
     assert filters(one, "eth0")
     one.configure(acceleration={"enabled": False})
     one.start()
     wait_for("the filters are gone", SETTLE_S, lambda: not filters(one, "eth0") + filters(one, web.port))
     assert "acceleration" not in ok(one, "nft", "list", "tables")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loads", [True, False], ids=["active", "inactive"])
+def test_leaving_removes_the_qdisc_that_an_earlier_daemon_added(tmp_path, stack, loads):
+    lab = Lab.up(2, tmp_path / "lab")
+    stack.callback(lab.down)
+    host = lab.hosts[1]
+    accelerate(host)
+    host.stop()
+    if not loads:
+        ok(host, "mount", "-t", "tmpfs", "none", "/sys/kernel/btf")  # only in this host's own /sys
+    host.start()
+    wait_for("an attempt to load", START_S, lambda: state(host)["problem"] != "starting")
+    assert state(host)["active"] == loads
+    assert "clsact" in ok(host, "tc", "qdisc")
+    host.json("leave")
+    wait_for("the qdisc is gone", SETTLE_S, lambda: "clsact" not in ok(host, "tc", "qdisc"))
 
 
 @pytest.mark.long

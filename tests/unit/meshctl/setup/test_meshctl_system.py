@@ -229,7 +229,12 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
             "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target meshd-shutdown.service"
         ),
         "systemctl stop meshd-docker-names@*",
-        *["systemctl daemon-reload", f"/bin/sh {TEXTS}/release-docker warn meshctl uninstall --purge"] * 2,
+        *[
+            "systemctl daemon-reload",
+            f"/bin/sh {TEXTS}/release-docker warn meshctl uninstall --purge",
+            f"/bin/sh {TEXTS}/forget --only-nic-filters",
+        ]
+        * 2,
     ]
 
 
