@@ -1,14 +1,10 @@
-"""Finds out whether the host has IPsec policies, and waits for changes to them. Layout: linux/xfrm.h.
+"""Finds out whether the host has IPsec policies. Layout: linux/xfrm.h.
 
 The programs' own VXLAN packets skip the kernel's IPsec checks. Any policy counts, because one that does not
 match today may do so once a host joins or a NAT rule is added.
 """
 
 import errno
-import socket
-from contextlib import suppress
-
-import trio
 
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, netlink
@@ -18,29 +14,6 @@ XFRM_MSG_GETSPDINFO, XFRM_MSG_GETDEFAULT = 37, 40
 XFRMA_SPD_INFO = 1
 XFRM_USERPOLICY_BLOCK = 1
 _COUNTS_BYTES = 12  # the numbers of policies for incoming, outgoing and forwarded packets
-_BUFFER_BYTES = 1 << 16
-
-
-def subscribe() -> socket.socket:
-    """Return a socket that becomes readable when a policy changes. Raises KernelError."""
-    with failures.as_kernel_error("watching the IPsec policies, which needs xfrm_user"):
-        events = netlink.open_socket(NETLINK_XFRM, _BUFFER_BYTES)
-        try:
-            events.setblocking(False)
-            for group in (XFRMNLGRP_POLICY, XFRMNLGRP_EXPIRE):
-                events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, group)
-        except OSError:
-            events.close()
-            raise
-    return events
-
-
-async def wait_for_change(events: socket.socket) -> None:
-    """Wait for an event on a socket from ``subscribe``."""
-    await trio.lowlevel.wait_readable(events)
-    with suppress(OSError):  # no more events, or an overrun, which is a change too
-        for _ in range(1000):
-            events.recv(_BUFFER_BYTES)
 
 
 def has_policies() -> bool:

@@ -9,7 +9,7 @@ import trio
 
 from meshd.alarms import Alarm
 from meshd.errors import KernelError, MeshdError
-from meshd.features.acceleration import firewalls, ipsec, leftovers, plan, request
+from meshd.features.acceleration import events, firewalls, leftovers, plan, request
 from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath
 from meshd.features.acceleration.maps import Maps
 from meshd.features.acceleration.rules import Closing, Sampling
@@ -74,7 +74,7 @@ class Session:
         descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
         datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
         try:
-            with ipsec.subscribe() as events:
+            with events.ipsec_policies() as ipsec, events.routing_rules() as routing:
                 with suppress(OSError):
                     self._marker.write_text("")
                 self._rules.set_wanted(wanted=True)
@@ -88,9 +88,11 @@ class Session:
                 await reconciler.set_bypass(datapath)
                 log.info("acceleration is on")
                 while True:
-                    await ipsec.wait_for_change(events)
-                    datapath.hold_tunnel()  # here, because the kernel thread may be busy for a while
-                    await reconciler.in_kernel_thread(datapath.release_tunnel)
+                    if ipsec in await events.wait(ipsec, routing):
+                        datapath.hold_tunnel()  # here, because the kernel thread may be busy for a while
+                        await reconciler.in_kernel_thread(datapath.release_tunnel)
+                    else:
+                        cluster.tasks.background(self.review_tunnel)  # so that no IPsec event has to wait
         finally:
             self._datapath = None
             with trio.CancelScope(shield=True):

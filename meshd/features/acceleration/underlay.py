@@ -5,10 +5,13 @@ import socket
 import struct
 from pathlib import Path
 
+from meshd.core.plan.claims import EARLY_RULE_PRIORITIES, FLUSH_RULE_PRIORITY
+from meshd.core.plan.routing import KERNEL_PROTOCOL
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import sysctls
-from meshd.system.kernel.netlink.netlink import Netlink
+from meshd.system.kernel.netlink.netlink import Netlink, connect
+from meshd.system.kernel.rows.routing import Routing
 
 SIOCGIFHWADDR, ARPHRD_ETHER = 0x8927, 1
 SIOCGIFFLAGS, IFF_NOARP = 0x8913, 0x80
@@ -16,6 +19,7 @@ SIOCGIFFLAGS, IFF_NOARP = 0x8913, 0x80
 _IFREQ = struct.Struct("=16sH22x")  # struct ifreq (linux/if.h): name, and flags or the hardware type
 _LOOPBACK_FORWARDING = Path("/proc/sys/net/ipv4/conf/lo/forwarding")
 _EPHEMERAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_OWN_PRIORITIES = range(EARLY_RULE_PRIORITIES.start, FLUSH_RULE_PRIORITY + 1)
 _ECMP_POLICY = "net.ipv4.fib_multipath_hash_policy"
 
 
@@ -32,8 +36,21 @@ def obstacle(nic: str) -> str:
     # The VXLAN device caches one next hop for each peer, but the programs would choose one for each flow.
     if sysctls.read(_ECMP_POLICY):
         return f"ECMP routes could reorder packets ({_ECMP_POLICY} is not 0)"
+    # The programs' packets skip the firewall, so they would be routed without the mark that it gives them.
+    if priorities := _foreign_mark_rules():
+        return f"the host routes by firewall mark (ip rule {priorities[0]})"
     # bpf_fib_lookup answers only for an input device that forwards, and the host's own packets count as lo's.
     return "" if forwards else "IPv4 forwarding is off (net.ipv4.conf.lo.forwarding)"
+
+
+def _foreign_mark_rules() -> list[int]:
+    """Return the priorities of other programs' IPv4 routing rules that match a firewall mark."""
+    with connect("reading the routing rules") as link:
+        return [
+            rule.priority
+            for rule in Routing(link).rules(4)
+            if rule.mask and not (rule.protocol == KERNEL_PROTOCOL and rule.priority in _OWN_PRIORITIES)
+        ]
 
 
 def source_ports(link: Netlink, vxlan: int) -> tuple[int, int]:

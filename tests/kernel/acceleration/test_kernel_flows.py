@@ -376,6 +376,22 @@ def test_an_interface_without_arp_is_an_obstacle(netns):
     assert "dummy" in netns.call(underlay.obstacle, "dev0")
 
 
+@pytest.mark.parametrize(
+    ("rule", "is_obstacle"),
+    [
+        ("pref 32765 not fwmark 51820 lookup 51820", True),
+        ("pref 5250 fwmark 0x80000/0xff0000 unreachable", True),
+        ("pref 52 fwmark 1 lookup 100", True),
+        ("pref 9 fwmark 0x200/0xf00 lookup 2004 protocol kernel", True),
+        ("pref 100 from 192.0.2.1 lookup 100", False),
+        ("pref 53 fwmark 0x8000000/0x8000000 lookup 134221824 protocol kernel", False),  # meshd's own
+    ],
+)
+def test_another_programs_rule_for_a_firewall_mark_is_an_obstacle(netns, rule, is_obstacle):
+    ip_batch(netns, "link add dev0 type veth peer name peer0", f"rule add {rule}")
+    assert ("firewall mark" in netns.call(underlay.obstacle, "dev0")) == is_obstacle
+
+
 def test_an_accelerated_flow_notices_that_its_next_hop_has_a_new_mac(overlay):
     """The first host is not told, and only accelerated packets use its neighbour entry."""
     first, second = overlay.hosts

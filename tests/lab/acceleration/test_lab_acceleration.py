@@ -245,6 +245,25 @@ def test_an_ipsec_policy_applies_to_open_connections(hosts, web_and_db, stack):
 
 
 @pytest.mark.long
+def test_routing_by_firewall_mark_applies_to_open_connections(hosts, web_and_db, stack):
+    one, (web, db) = hosts[0], web_and_db
+    flow = stack.enter_context(connect(web.ns, db.v4, 8000, "udp"))
+    assert is_fast(one, flow)
+    ok(one, "ip", "rule", "add", "pref", "100", "fwmark", "1", "blackhole")
+    stack.callback(one.run, "ip", "rule", "del", "pref", "100")
+    wait_for("meshd sees the rule", SETTLE_S, lambda: state(one)["kernel_tunnel"])
+    assert "because the host routes by firewall mark (ip rule 100)" in one.meshctl("status", "-v").stdout
+    assert is_fast(one, flow)
+    marking = "type route hook output priority mangle; udp dport 4789 meta mark set 1"
+    ok(one, "nft", f"table ip wan {{ chain c {{ {marking}; }}; }}")
+    stack.callback(one.run, "nft", "delete table ip wan")
+    assert is_silent(flow)
+
+    ok(one, "ip", "rule", "del", "pref", "100")
+    wait_for("the programs encapsulate again", 90, lambda: not state(one)["kernel_tunnel"])
+
+
+@pytest.mark.long
 def test_a_forward_rule_stops_handshakes_but_not_open_flows(hosts, web_and_db, stack):
     """This is what docs/guides/acceleration.md says about the host's firewall."""
     if not BR_NETFILTER.exists():

@@ -49,6 +49,7 @@ def test_every_caller_reaches_the_backends_by_every_address(site, hosts, overlay
     web = site.create(overlay, published=PUBLISHED, lan_addresses=[LAN_ADDRESS], spread=True)
     other = site.create(overlay, "db", selector=["app=db"])
     wait_for("a holder", SETTLE_S, lambda: any(LAN_ADDRESS in ok(host, "ip", "address") for host in hosts))
+    assert not any(state(host)["kernel_tunnel"] for host in hosts), "meshd's own mark rules are no obstacle"
     ways = [
         (web["ips"], 80, backends),
         ([LAN_ADDRESS, *(host.address for host in hosts)], 8080, backends),
