@@ -11,6 +11,16 @@ from meshctl.lab import wires
 from tests.lab.advice.breakages import FLUSH_CONNTRACK
 
 NAT_RULE = re.compile(r"^(host\d): .*(-t|type) nat ", re.MULTILINE)
+FORGET_TUNNEL_FLOWS = """
+import errno
+from pyroute2 import Conntrack, NetlinkError
+table = Conntrack()
+for flow in [each.tuple_orig for each in table.dump_entries() if each.tuple_orig.dport == 4789]:
+    try:
+        table.entry("del", tuple_orig=flow)
+    except NetlinkError as error:
+        assert error.code == errno.ENOENT  # it has just expired
+"""
 
 SERVER = """
 import socket, sys
@@ -80,13 +90,16 @@ class Site:
         """Apply a Breakage while the block runs."""
         if case.stopped:
             self.lab.host(case.stopped).stop()
+        translating = {found[1] for found in NAT_RULE.finditer(case.script)}
         try:
             self.run(case.script, check=True)
+            for host in translating:  # NAT rules miss the VXLAN source ports that are already in use
+                self.lab.host(host).run(sys.executable, "-c", FORGET_TUNNEL_FLOWS).check_returncode()
             yield
         finally:
             self.run(case.undo, check=False)
             # A translation outlives its rule for as long as packets use it, and would break later cases.
-            for host in {found[1] for found in NAT_RULE.finditer(case.script)}:
+            for host in translating:
                 self.run(f"{host}: {FLUSH_CONNTRACK}", check=True)
             if case.stopped:
                 self.lab.host(case.stopped).start()
