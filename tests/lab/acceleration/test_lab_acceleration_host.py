@@ -56,6 +56,7 @@ def test_an_idle_connection_closes_behind_a_stateful_firewall(hosts, overlay, we
         accelerate(two, on=False)
     else:
         two.json("policy", "isolate", overlay, "--audit")
+        wait_for("a periodic job adds the new network", advice.NOTICED_S, lambda: has_closing_table(two, db))
     for near, far in closed:
         near.shutdown(socket.SHUT_WR)
         assert far.recv(1) == b""
