@@ -39,6 +39,9 @@ def changed(leg: Leg, traffic: Traffic) -> Fault:
         return _by_kube_proxy(leg.place, f"forwards {leg.what}, and they fail further on: {leg.seen.changed}")
     detail = f"{leg.place} rewrites or diverts {leg.what}: {leg.seen.changed}"
     hint = f"delete that rule, or exempt {traffic.label} from it"
+    # New connections reuse a tunnel's few conntrack entries, which keep their translation.
+    if leg.tunnel and leg.seen.change in ("dnat", "redirect", "snat", "masquerade"):
+        hint += " (afterwards, delete the entries that it left in conntrack)"
     return leg.place.fault_line(Cause.FIREWALL, detail, _accept(leg.seen.changed_by, traffic), hint)
 
 

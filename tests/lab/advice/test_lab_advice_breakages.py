@@ -10,7 +10,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab import dnssite, wireguard
-from tests.lab.advice.breakages import BREAKAGES, REMEDIES, WARNINGS, iptables, nft, restored
+from tests.lab.advice.breakages import BREAKAGES, FLUSH_CONNTRACK, REMEDIES, WARNINGS, iptables, nft, restored
 from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import long_except
 from tests.support.alerts import page
@@ -53,6 +53,8 @@ def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
             assert not done.returncode, f"{step['command']}: {done.stderr}"
         else:
             site.run(case.fix or case.undo, check=True)
+        if "delete the entries that it left in conntrack" in found["remedy"]:
+            site.run(f"{step['host']}: {FLUSH_CONNTRACK}", check=True)
         wait_for(f"traffic flows after: {found['remedy']}", 15, lambda: site.flows(case.trace))
 
 
