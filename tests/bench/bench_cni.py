@@ -1,5 +1,5 @@
 """ADD and DEL of the CNI executable beside the reference plugins (bridge, host-local, portmap), whole processes, in turn
-in one run on one host of a lab.
+in one run. The reference plugins have a host of their own, without meshd's rules and daemon.
 
     python tests/bench/bench_cni.py [--rounds 50] [--parallel 64] [--parallel-rounds 5]
 
@@ -35,13 +35,16 @@ PORT = 20_000
 
 
 class Chain:
-    """A list of plugins. ``ports``: the last one (ours: the only one) publishes."""
+    """A list of plugins. ``ports``: the last one (ours: the only one) publishes. ``host``: the namespace that they run in."""
 
-    def __init__(self, name, folder, *plugins, ports=False):
+    def __init__(self, name, host, folder, *plugins, ports=False):
+        self.host = host
         self.name, self.folder, self.plugins, self.ports = name, folder, plugins, ports
 
     def call(self, command, number, path, result=None):
         """Run the list as a runtime does; return the last result."""
+        with (wires.NAMED / self.host).open() as namespace:
+            enter(namespace.fileno())
         for plugin in reversed(self.plugins) if command == "DEL" else self.plugins:
             config = {"cniVersion": "1.0.0", "name": self.name, **plugin}
             if result is not None:
@@ -75,6 +78,8 @@ def chains(lab, folder):
     """Return the ways by what they do: (ours, the reference)."""
     socket = str(lab.hosts[0].dir / "run" / "cni.sock")
     ours = {"type": "meshd", "socket": socket}
+    wires.make_host(lab.id, 2)
+    host, bare = lab.hosts[0].ns, wires.host_namespace(lab.id, 2)
 
     def bridge(number, **more):
         ipam = {
@@ -84,11 +89,13 @@ def chains(lab, folder):
         return {"type": "bridge", "bridge": f"ref{number}", "isGateway": True, "ipam": ipam, **more}
 
     return {
-        "plain": (Chain("plain", folder, ours), Chain("ref1", folder, bridge(1))),
-        "ipMasq": (Chain("masq", folder, ours), Chain("ref2", folder, bridge(2, ipMasq=True))),
+        "plain": (Chain("plain", host, folder, ours), Chain("ref1", bare, folder, bridge(1))),
+        "ipMasq": (Chain("masq", host, folder, ours), Chain("ref2", bare, folder, bridge(2, ipMasq=True))),
         "ipMasq, a port": (
-            Chain("masq", folder, ours, ports=True),
-            Chain("ref3", folder, bridge(3, ipMasq=True), {"type": "portmap", "snat": True}, ports=True),
+            Chain("masq", host, folder, ours, ports=True),
+            Chain(
+                "ref3", bare, folder, bridge(3, ipMasq=True), {"type": "portmap", "snat": True}, ports=True
+            ),
         ),
     }
 
@@ -182,7 +189,6 @@ def main():
             host = lab.hosts[0]
             host.json("network", "create", "plain", "-d", "bridge", "--internal")
             host.json("network", "create", "masq", "-d", "bridge")
-            enter(os.open(f"/run/netns/{host.ns}", os.O_RDONLY))
             ways = chains(lab, Path(folder))
             ratios(one_by_one(lab, ways, args.rounds))
             ratios(all_at_once(lab, ways, args.parallel_rounds, args.parallel))

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from benchlib import cpu_s
-from pairs import MESHD, Pair, compare
+from pairs import MESHD, Pair, compare, set_netfilter
 
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
@@ -53,6 +53,7 @@ def by_processor(pair: Pair, encrypting: Sequence[int]) -> float:
 
 def measure(lab: Lab, encrypting: Sequence[int], rounds: int) -> None:
     """Attach a container on each host, and compare."""
+    set_netfilter(lab, on=True)
     first, second = lab.hosts
     first.json("network", "create", "blue", "--opt", "encrypted=yes")
     second.wait_network("blue")

@@ -1,7 +1,7 @@
-"""CPU time of pod-to-pod traffic on a --kubernetes network, against hand-made networks with flannel's rules.
+"""CPU time of pod-to-pod traffic on a --kubernetes network, against a hand-made network with flannel's rules.
 
-One peer is routed like flannel's VXLAN backend: pod, bridge, routing, VXLAN device. The other has the VXLAN
-device as a port of the bridge. All hosts have br_netfilter on and kube-proxy's standing rules. A ratio is the
+The peer is routed like flannel's VXLAN backend: pod, bridge, routing, VXLAN device.
+All hosts have br_netfilter on and kube-proxy's standing rules. A ratio is the
 peer's time divided by meshd's, so 0.91 means that meshd takes 1.1 times as long. Prints; asserts nothing.
 
     python tests/bench/bench_kubernetes.py [--rounds 31]
@@ -14,14 +14,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench_overlay import SUBNET, Site, bridge, build_by_hand, hosts_beside
-from pairs import MESHD, TRIPS, Pair, br_netfilter, print_ruleset, processor
+from pairs import MESHD, TRIPS, Pair, print_ruleset, processor, set_netfilter
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
 
 TO_REACH = 0.91
+FLANNEL_PODS = "10.98.0.0/16"
 
 KUBE_PROXY = """
 *filter
@@ -68,8 +68,12 @@ def add_rules(namespace: str, rules: str) -> None:
     subprocess.run(command, input=rules, text=True, check=True)
 
 
-def routed_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
-    """Give each host a subnet behind a bridge, and route to the other's through a VXLAN device."""
+def build_flannel(lab: Lab) -> tuple[str, str, str]:
+    """Give each of two hosts a subnet behind a bridge, and route to the other's through a VXLAN device.
+
+    Return the namespaces of a pod on each host, and the second pod's address.
+    """
+    hosts = lab.hosts
     pods = [lab.container(f"routed{number}") for number in range(2)]
     for number, (host, pod) in enumerate(zip(hosts, pods, strict=True)):
         other = 1 - number
@@ -89,19 +93,14 @@ def routed_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
             f"route add {other_net}.0/24 via {other_net}.0 dev vx0 onlink",
         ]
         wires.batch(host.ns, commands)
-        bridge(host.ns, f"fdb add {other_mac} dev vx0 self dst {hosts[other].address} permanent")
+        entry = f"{other_mac} dev vx0 self dst {hosts[other].address} permanent"
+        wires.ip("netns", "exec", host.ns, "bridge", "fdb", "add", *entry.split())
         wires.batch(
             pod,
             ["link set eth0 up", f"addr add {own_net}.2/24 dev eth0", f"route add default via {own_net}.1"],
         )
-        add_rules(host.ns, FLANNEL.format(pods="10.98.0.0/16", local=f"{own_net}.0/24"))
-    return Pair(*pods, "10.98.1.2")
-
-
-def bridged_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
-    for host in hosts:
-        add_rules(host.ns, FLANNEL.format(pods=f"{SUBNET}.0/24", local=f"{SUBNET}.0/24"))
-    return build_by_hand(lab, hosts, "bridged")
+        add_rules(host.ns, FLANNEL.format(pods=FLANNEL_PODS, local=f"{own_net}.0/24"))
+    return *pods, "10.98.1.2"
 
 
 def by_meshd(lab: Lab) -> Pair:
@@ -124,23 +123,17 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="meshd-bench-") as folder, contextlib.ExitStack() as stack:
         lab = Lab.up(2, Path(folder) / "lab")
         stack.callback(lab.down)
-        routed, bridged = hosts_beside(lab, (101, 102)), hosts_beside(lab, (103, 104))
-        nodes = [host.ns for host in (*lab.hosts, *routed, *bridged)]
-        if not br_netfilter(nodes, on=True):
+        peer = Lab.up(2, Path(folder) / "peer", bare=True)
+        stack.callback(peer.down)
+        if not (set_netfilter(lab, on=True) and set_netfilter(peer, on=True)):
             sys.exit("this benchmark needs br_netfilter: modprobe br_netfilter")
-        br_netfilter([lab.lan], on=False)  # a switch, whose work would dilute the ratios
-        for node in nodes:
-            wires.set_sysctls(node, {"ipv4/ip_forward": "1"})  # as Kubernetes requires
-            add_rules(node, KUBE_PROXY)
-        pairs = {
-            MESHD: by_meshd(lab),
-            "routed, as flannel": routed_by_hand(lab, routed),
-            "bridged, flannel's rules": bridged_by_hand(lab, bridged),
-        }
+        for host in (*lab.hosts, *peer.hosts):
+            add_rules(host.ns, KUBE_PROXY)
+        pairs = {MESHD: by_meshd(lab), "flannel": Pair(*build_flannel(peer))}
         for pair in pairs.values():
             stack.callback(pair.close)
         print_ruleset("meshd's hosts", lab.hosts[0].ns)
-        print_ruleset("the peers' hosts", routed[0].ns)
+        print_ruleset("flannel's hosts", peer.hosts[0].ns)
         for kind in TRIPS:
             processor(kind, pairs, Path(folder), rounds, to_reach=TO_REACH)
 

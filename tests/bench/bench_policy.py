@@ -23,7 +23,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchlib import show
-from pairs import br_netfilter
+from pairs import netfilter_modes
 
 from meshctl.client import Client
 from meshctl.commands.attach import attach_to, remove_endpoint
@@ -37,7 +37,8 @@ from tests.support.sockets import socket_in
 
 TRIP_PORT = 7777  # as in trips.c
 ALLOWED, FORBIDDEN = 7000, 7001
-PROTOCOLS = {"rr": "TCP", "udp": "UDP"}
+# For each kind of trips.c: its title, and the trips in a round.
+TRAFFIC = {"rr": ("TCP", 300), "udp": ("UDP", 300), "crr": ("short TCP connection", 30)}
 SIZES = (10, 10_000)
 NETLINK_NETFILTER, NFNLGRP_NFTABLES = 12, 7
 
@@ -89,12 +90,12 @@ def compare_trips(folder, title, baseline, others):
     if not program.exists():
         subprocess.run(["cc", "-O2", "-o", program, Path(__file__).with_name("trips.c")], check=True)
     pairs = [",".join(pair) for pair in (baseline, *(pair for pair, _ in others.values()))]
-    for kind, protocol in PROTOCOLS.items():
+    for kind, (traffic, count) in TRAFFIC.items():
         output = subprocess.run(
-            [program, kind, "300", "101", *pairs], capture_output=True, text=True, check=True
+            [program, kind, str(count), "101", *pairs], capture_output=True, text=True, check=True
         )
         base, *rest = ([int(ns) for ns in line.split()] for line in output.stdout.splitlines())
-        print(f"{title}, {protocol}: {statistics.median(base) / 1000:.1f} us")
+        print(f"{title}, {traffic}: {statistics.median(base) / 1000:.1f} us")
         for (name, (_, target)), times in zip(others.items(), rest, strict=True):
             low, middle, high = statistics.quantiles((a / b for a, b in zip(times, base, strict=True)), n=4)
             print(
@@ -125,11 +126,8 @@ def packets(folder, _options):
         }
         watched = [host.run("nft", "list set bridge meshd_policy m_watched").stdout for host in lab.hosts]
         assert ["elements" in each for each in watched] == [True] * 2 + [False] * 2
-        for on in (False, True):
-            if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
-                compare_trips(
-                    folder, f"hosts without policy, br_netfilter {'on' if on else 'off'}", baseline, others
-                )
+        for mode in netfilter_modes(lab):
+            compare_trips(folder, f"hosts without policy, br_netfilter {mode}", baseline, others)
 
 
 def tracking(folder, _options):
@@ -139,16 +137,15 @@ def tracking(folder, _options):
         addresses = [attach(host, ns, "open")[1] for host, ns in zip(lab.hosts, names, strict=True)]
         for host in lab.hosts:
             host.wait_in_sync()
-        for host in lab.hosts:  # a running daemon would restore the tables
-            host.stop()
+        # The other two daemons keep running, because the kernel copies packets only to a listener.
         for host in lab.hosts[2:]:
+            host.stop()  # it would restore the tables
             deletion = "delete table bridge meshd_policy"
             assert host.run("nft", deletion).returncode == 0
         tracked = {"with connection tracking": ((*names[:2], addresses[1]), "1.04 for TCP")}
-        for on in (False, True):
-            if br_netfilter([host.ns for host in lab.hosts], on=on) or not on:
-                title = f"without the tables, br_netfilter {'on' if on else 'off'}"
-                compare_trips(folder, title, (*names[2:], addresses[3]), tracked)
+        for mode in netfilter_modes(lab):
+            title = f"without the tables, br_netfilter {mode}"
+            compare_trips(folder, title, (*names[2:], addresses[3]), tracked)
 
 
 class Crowd(Model):

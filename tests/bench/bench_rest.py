@@ -10,9 +10,11 @@ crash is timed from the moment at which a host's link goes down until both progr
 """
 
 import argparse
+import base64
 import contextlib
 import json
 import re
+import secrets
 import shutil
 import subprocess
 import sys
@@ -79,12 +81,13 @@ def arrivals(host: Host, kind: str, names: Container[str]) -> dict[str, float]:
 
 @contextlib.contextmanager
 def serf(hosts: list[Host]) -> Iterator[list[int]]:
-    """Run a serf agent on each host, as its package starts it, in one cluster; their processes."""
+    """Run a serf agent on each host, and yield their pids. Like meshd, they encrypt their gossip."""
+    encrypt = f"-encrypt={base64.b64encode(secrets.token_bytes(32)).decode()}"
     with contextlib.ExitStack() as stack:
         agents = []
         for host in hosts:
             join = f"-retry-join={hosts[0].address}"
-            argv = host.argv("serf", "agent", f"-node={host.name}", f"-bind={host.address}", join)
+            argv = host.argv("serf", "agent", f"-node={host.name}", f"-bind={host.address}", join, encrypt)
             log = stack.enter_context((host.dir / "serf.log").open("w"))
             agent = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log)
             stack.callback(agent.wait)
@@ -133,14 +136,18 @@ def crashes(hosts: list[Host]) -> None:
 
 
 def at_rest(hosts: list[Host], agents: list[int], seconds: float, what: str) -> None:
-    """Count what leaves each host and what its daemons use of the processor."""
+    """Count what leaves each host and the CPU time of its daemons and their child processes."""
     pids = {"meshd": [host.pid for host in hosts], "serf": agents}
+
+    def counters(name: str) -> tuple[float, ...]:
+        return *traffic(hosts, name), *(cpu_s(pid, children=True) for pid in pids[name])
+
     time.sleep(SETTLE_S)
-    before = {name: (*traffic(hosts, name), *map(cpu_s, pids[name])) for name in PORTS}
+    before = {name: counters(name) for name in PORTS}
     time.sleep(seconds)
     print(f"{len(hosts)} hosts at rest {what} for {seconds:.0f} s, a daemon and second:")
     for name in PORTS:
-        now = (*traffic(hosts, name), *map(cpu_s, pids[name]))
+        now = counters(name)
         packets, octets, *used = (after - was for after, was in zip(now, before[name], strict=True))
         each = seconds * len(hosts)
         print(

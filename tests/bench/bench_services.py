@@ -28,8 +28,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchlib import Unix, show
-from pairs import br_netfilter
+from benchlib import Unix, cpu_us, show
+from pairs import netfilter_modes
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
@@ -153,13 +153,6 @@ def round_trips(folder, pairs):
     return [[int(ns) / 1000 for ns in line.split()] for line in done.stdout.splitlines()]
 
 
-def netfilter_modes(*sites):
-    """Yield "off" and, if the kernel has br_netfilter, "on", with the hosts set accordingly."""
-    for on in (False, True):
-        if br_netfilter([host.ns for site in sites for host in site.hosts], on=on) or not on:
-            yield "on" if on else "off"
-
-
 def packets(stack, _):
     bare, site = Site(stack, 2), Site(stack, 2)
     plain, beside = ([each.attach(host) for host in each.hosts] for each in (bare, site))
@@ -167,23 +160,17 @@ def packets(stack, _):
     address = site.create("web", "web", TRIPS_PORT)
     site.wait_ready("web", 1)
     pairs = [(*plain, plain[1].ip), (client, backend, address), (*beside, beside[1].ip)]
-    for mode in netfilter_modes(bare, site):
+    for mode in netfilter_modes(bare.lab, site.lab):
         direct, through, uninvolved = round_trips(site.folder, pairs)
         print_ratio(f"round trip through a service, br_netfilter {mode}", through, direct, "us", 1.5)
         print_ratio(f"round trip without a service, br_netfilter {mode}", uninvolved, direct, "us", 1.03)
     site.create("open", "web", "80", published=["8080:80"])
     site.wait_ready("open", 1)
-    for mode in netfilter_modes(bare, site):
+    for mode in netfilter_modes(bare.lab, site.lab):
         direct, uninvolved = round_trips(site.folder, pairs[::2])
         print_ratio(
             f"the same while a port is published, br_netfilter {mode}", uninvolved, direct, "us", 1.03
         )
-
-
-def cpu_us(processes):
-    """Return the CPU time of processes, or of hosts' daemons."""
-    threads = (path for each in processes for path in Path(f"/proc/{each.pid}/task").glob("*/schedstat"))
-    return sum(int(path.read_text().split()[0]) for path in threads) / 1000
 
 
 def scale(stack, options):
@@ -197,7 +184,7 @@ def scale(stack, options):
         pairs.append((client, backend, site.create("web", "web", TRIPS_PORT, "8000")))
         site.wait_ready("web", 1)
     among = f"among {options.services} services"
-    for mode in netfilter_modes(*sites):
+    for mode in netfilter_modes(*(site.lab for site in sites)):
         few, many = round_trips(sites[0].folder, pairs)
         print_ratio(f"round trip {among}, br_netfilter {mode}", many, few, "us", 1.2)
 
@@ -362,7 +349,7 @@ def compare_with_haproxy(stack, site, number, rounds):
         f"{lan},{end.ns},{end.ip},{entry.address},{port}"
         for end, port in ((ours, our_trips), (theirs, their_trips))
     ]
-    for mode in netfilter_modes(site):
+    for mode in netfilter_modes(site.lab):
         for what, flags in (("open connections", ()), ("a connection each", ("-H", "Connection: close"))):
             rates = [
                 [request_rates(*url, flags, [*servers, http_proxy]) for url in urls] for _ in range(rounds)

@@ -1,6 +1,6 @@
 """Hosts behind NAT, and relays: how soon traffic resumes, what a relay costs, and whether the cluster stays quiet.
 
-    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [idle] [home] [renamed]
+    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [home] [renamed]
 
 Without an argument, all parts run, which takes about forty minutes. Prints; asserts nothing.
 """
@@ -8,27 +8,24 @@ Without an argument, all parts run, which takes about forty minutes. Prints; ass
 import argparse
 import itertools
 import random
-import statistics
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchlib import resident_mb, show
-from pairs import MESHD, Pair, compare
+from benchlib import show
+from pairs import MESHD, Pair, compare, set_netfilter
 
 from meshctl.lab.homes import Home
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
 from tests.lab import lines
-from tests.lab.costs import sent_bytes
-from tests.lab.labtools import Attached, released_package
+from tests.lab.labtools import Attached
 from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
 
-BEFORE_RELAYS, PREVIOUS = "ffeedbf2", "5d646a5f"
 RELAYED_TO_REACH = 0.4
-QUIET_S, IDLE_S = 600, 120
+QUIET_S = 600
 
 
 def resumed_s(source: Attached, target: Attached) -> float:
@@ -80,6 +77,7 @@ def throughput(folder: Path, rounds: int) -> None:
     with sites(folder, 4, TWO_SERVERS) as site, ExitStack() as stack:
         containers = site.containers("blue")
         talk(*containers)
+        set_netfilter(site.lab, on=True)
         pairs = {}
         for name, (client, server) in ((MESHD, containers[2:]), ("a direct path", containers[:2])):
             pairs[name] = Pair(client.ns, server.ns, server.v4)
@@ -100,47 +98,8 @@ def quiet(folder: Path, _: int) -> None:
         print(f"after {QUIET_S} s: suspicions and alarms: {complaints(*site.hosts)}; silent pairs: {silent}")
 
 
-def per_host(site: Sites, measure: Callable[[Host], float]) -> float:
-    """Return the mean of a figure over the hosts."""
-    return statistics.mean(map(measure, site.hosts))
-
-
-def ruleset_lines(host: Host) -> int:
-    """Return the length of `nft list ruleset`."""
-    return len(host.run("nft", "list", "ruleset").stdout.splitlines())
-
-
-def idle(folder: Path, _: int) -> None:
-    """Two clusters without NAT at the same time, of this version and of the last one without relays."""
-    with ExitStack() as stack:
-        labs = {}
-        for name in ("this version", BEFORE_RELAYS):
-            (folder / name[:4]).mkdir()
-            labs[name] = site = stack.enter_context(sites(folder / name[:4], 4, (), bare=True))
-            old = stack.enter_context(released_package(site.lab, name)) if name == BEFORE_RELAYS else None
-            for host in site.hosts:
-                site.join(host, package=old)
-            talk(*site.containers("blue"))
-        time.sleep(30)
-        before = {name: sent_bytes(site.lab) for name, site in labs.items()}
-        time.sleep(IDLE_S)
-        sent = {name: sent_bytes(site.lab) - before[name] for name, site in labs.items()}
-        costs = {
-            "bytes sent per second": {
-                name: sent[name] / IDLE_S / len(site.hosts) for name, site in labs.items()
-            },
-            "MB of memory": {
-                name: per_host(site, lambda h: resident_mb(h.pid)) for name, site in labs.items()
-            },
-            "lines of nftables": {name: per_host(site, ruleset_lines) for name, site in labs.items()},
-        }
-        for what, found in costs.items():
-            new, old = found.values()
-            print(f"idle, {what}: {new:.0f}, and {old:.0f} in {BEFORE_RELAYS}: {new / old:.2f} times")
-
-
 def home(folder: Path, _: int) -> None:
-    """The idle traffic of one host and its server, for each kind of connection and both versions at once."""
+    """The idle traffic of one host and its server, for each kind of connection at once."""
     kinds: dict[str, Callable[[Sites, Host], object]] = {
         "plain": lambda *_: None,
         "PPPoE": lines.pppoe,
@@ -149,15 +108,14 @@ def home(folder: Path, _: int) -> None:
     }
     with ExitStack() as stack:
         labs = {}
-        for key in itertools.product(("this version", PREVIOUS), (4, 6), kinds):
-            version, family, kind = key
+        for key in itertools.product((4, 6), kinds):
+            family, kind = key
             (own := folder / str(len(labs))).mkdir()
             layout, families = ((Home(1, (2,)),), {}) if family == 4 else ((), {1: 6, 2: 6})
             labs[key] = site = stack.enter_context(sites(own, 2, layout, families=families, bare=True))
-            old = stack.enter_context(released_package(site.lab, version)) if version == PREVIOUS else None
             kinds[kind](site, site.hosts[1])
             for host in site.hosts:
-                site.join(host, package=old)
+                site.join(host)
         time.sleep(15)
         for site in labs.values():
             talk(*site.containers("blue"))
@@ -165,12 +123,10 @@ def home(folder: Path, _: int) -> None:
         before = {key: lines.sent_bytes(site.hosts[1]) for key, site in labs.items()}
         time.sleep(QUIET_S)
         sent = {key: lines.sent_bytes(site.hosts[1]) - before[key] for key, site in labs.items()}
-        for (version, family, kind), count in sent.items():
-            ratio = count / sent[version, family, "plain"]
-            alarms = [line for host in labs[version, family, kind].hosts for line in host.status()["health"]]
-            print(
-                f"{version}, IPv{family}, {kind}: {count / QUIET_S:.0f} bytes/s, {ratio:.2f} times; {alarms}"
-            )
+        for (family, kind), count in sent.items():
+            ratio = count / sent[family, "plain"]
+            alarms = [line for host in labs[family, kind].hosts for line in host.status()["health"]]
+            print(f"IPv{family}, {kind}: {count / QUIET_S:.0f} bytes/s, {ratio:.2f} times; {alarms}")
 
 
 def renamed(folder: Path, rounds: int) -> None:
@@ -194,7 +150,7 @@ def renamed(folder: Path, rounds: int) -> None:
 
 
 PARTS: dict[str, Callable[[Path, int], None]] = {
-    part.__name__: part for part in (resume, throughput, quiet, idle, home, renamed)
+    part.__name__: part for part in (resume, throughput, quiet, home, renamed)
 }
 
 

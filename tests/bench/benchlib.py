@@ -11,7 +11,7 @@ import struct
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,10 +31,17 @@ def show(what: str, values: Sequence[float], unit: str, note: str = "") -> None:
     print(f"{what:<50} {cells} {unit:<4} n={len(ordered):<4} {note}", flush=True)
 
 
-def cpu_s(pid: int) -> float:
-    """Return the CPU seconds a process has used."""
+def cpu_s(pid: int, *, children: bool = False) -> float:
+    """Return the CPU seconds that a process has used, optionally with those of its finished children."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    ticks = fields[11:15] if children else fields[11:13]
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def cpu_us(processes: Iterable[Any]) -> float:
+    """Return the CPU microseconds of the live threads of processes, or of hosts' daemons."""
+    threads = (path for each in processes for path in Path(f"/proc/{each.pid}/task").glob("*/schedstat"))
+    return sum(int(path.read_text().split()[0]) for path in threads) / 1000
 
 
 def resident_mb(pid: int | str = "self", field: str = "VmRSS") -> float:

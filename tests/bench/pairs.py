@@ -8,10 +8,11 @@ import shutil
 import statistics
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from meshctl.lab import wires
+from meshctl.lab.cluster import Lab
 
 ROUNDS = 15
 SECONDS = 1
@@ -71,11 +72,6 @@ class Pair:
         now at half of it, and shows nothing of the path."""
         return self.iperf("-P", str(streams), "-C", "reno")["sum_received"]["bits_per_second"] / 1e9
 
-    def udp(self) -> float:
-        """Return received thousands of 64-byte packets a second."""
-        end = self.iperf("-u", "-b", "0", "-l", "64")["sum"]
-        return (end["packets"] - end["lost_packets"]) / end["seconds"] / 1e3
-
     def ping(self) -> float:
         """Return the mean round trip of 300 pings, in us."""
         command = ["ip", "netns", "exec", self.client, "ping", "-q", "-c", "300", "-i", "0.002", self.address]
@@ -132,19 +128,18 @@ def _print(
     less_is_better: bool,
     to_reach: float = TO_REACH,
 ) -> None:
-    """Compare meshd's pair, and each one named "meshd, ...", with the others."""
-    for own in (name for name in got if name.partition(",")[0] == MESHD):
-        mesh = got[own]
-        print(f"{what:<44} {own} {statistics.median(mesh):8.2f} {unit}  n={len(mesh)}  to reach: {to_reach}")
-        for name in (name for name in got if name not in (own, MESHD)):
-            ratios = [b / a if less_is_better else a / b for a, b in zip(mesh, got[name], strict=True)]
-            low, middle, high = statistics.quantiles(ratios, n=4)
-            print(
-                f"    beside {name:<34} {statistics.median(got[name]):8.2f} {unit:<6}  ratio {middle:.3f}"
-                f"  (half of the rounds {low:.3f} to {high:.3f})"
-                + (f"  meshd takes {1 / middle:.2f} times as long" if less_is_better else ""),
-                flush=True,
-            )
+    """Compare meshd's pair with the others."""
+    mesh = got[MESHD]
+    print(f"{what:<44} {MESHD} {statistics.median(mesh):8.2f} {unit}  n={len(mesh)}  to reach: {to_reach}")
+    for name in (name for name in got if name != MESHD):
+        ratios = [b / a if less_is_better else a / b for a, b in zip(mesh, got[name], strict=True)]
+        low, middle, high = statistics.quantiles(ratios, n=4)
+        print(
+            f"    beside {name:<34} {statistics.median(got[name]):8.2f} {unit:<6}  ratio {middle:.3f}"
+            f"  (half of the rounds {low:.3f} to {high:.3f})"
+            + (f"  meshd takes {1 / middle:.2f} times as long" if less_is_better else ""),
+            flush=True,
+        )
 
 
 def print_ruleset(what: str, namespace: str) -> None:
@@ -164,3 +159,20 @@ def br_netfilter(namespaces: Sequence[str], *, on: bool) -> bool:
             name, {f"bridge/bridge-nf-call-{table}": str(int(on)) for table in ("iptables", "ip6tables")}
         )
     return True
+
+
+def set_netfilter(lab: Lab, *, on: bool) -> bool:
+    """Set br_netfilter on a lab's hosts, and return whether the kernel has it.
+
+    The LAN's bridge stands for a switch, so it never filters. That work would pull every ratio towards 1.
+    """
+    br_netfilter([lab.lan], on=False)
+    return br_netfilter([host.ns for host in lab.hosts], on=on)
+
+
+def netfilter_modes(*labs: Lab) -> Iterator[str]:
+    """Yield "off" and, if the kernel has br_netfilter, "on", with the labs set accordingly."""
+    for on in (False, True):
+        available = [set_netfilter(lab, on=on) for lab in labs]
+        if all(available) or not on:
+            yield "on" if on else "off"

@@ -1,0 +1,142 @@
+"""CPU time per request of nginx and Redis between two hosts: meshd against Docker Swarm and flannel.
+
+    python tests/bench/bench_apps.py [--rounds 51] [--loads keepalive short redis large]
+
+Prints the Markdown tables of docs/reference/performance.md, which also explains the method. Progress goes to
+stderr. Fails if a request fails, or if a host with acceleration does not accelerate open direct connections.
+"""
+
+import argparse
+import random
+import shutil
+import statistics
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from apploads import LOADS, Load, Traffic
+from appnetworks import Flannel, Meshd, Network, Swarm
+
+from meshctl.namespaces.process import signals_raised
+
+PROGRAMS = ("nginx", "wrk", "redis-server", "redis-benchmark", "dockerd")
+MODES = {"on": True, "off": False}  # of br_netfilter
+
+
+class Cost(NamedTuple):
+    """The result of one load on one network."""
+
+    turns: list[float]  # the client's and server's CPU microseconds per request, by round
+    requests: int
+
+
+Costs = dict[Network, Cost]
+Table = dict[Load, list[Costs]]  # for each load, the costs in each of the MODES
+
+
+def measure(networks: Sequence[Network], load: Load, rounds: int) -> Costs:
+    """Run a load on all networks, which take turns in random order."""
+    with ExitStack() as stack:
+        traffic = {network: Traffic(stack, network, load) for network in networks}
+        turns: dict[Network, list[float]] = {network: [] for network in networks}
+        order = list(networks)
+        for _ in range(rounds):
+            random.shuffle(order)
+            for network in order:
+                turns[network].append(traffic[network].take_turn())
+        costs = {}
+        for network in networks:
+            traffic[network].finish()
+            costs[network] = Cost(turns[network], traffic[network].server.requests())
+        return costs
+
+
+def measure_table(
+    networks: Sequence[Network], accelerated: Meshd, options: argparse.Namespace, *, direct: bool
+) -> Table:
+    """Measure each load in both modes, and check which path the accelerated network's packets took."""
+    table: Table = {LOADS[name]: [] for name in options.loads}
+    for mode, on in MODES.items():
+        for network in networks:
+            network.set_netfilter(on=on)
+        for load, results in table.items():
+            before = accelerated.fast_packets()
+            costs = measure(networks, load, options.rounds)
+            results.append(costs)
+            counts = zip(before, accelerated.fast_packets(), strict=True)
+            client, server = ((new - old) / costs[accelerated].requests for old, new in counts)
+            print(
+                f"{load.title}, br_netfilter {mode}: accelerated packets per request: "
+                f"{client:.1f} on the client's host, {server:.1f} on the server's",
+                file=sys.stderr,
+            )
+            if direct and load.keeps_connections and min(client, server) < 1:
+                raise RuntimeError(f"{load.title}: most packets were not accelerated")
+    return table
+
+
+def ratio_cell(network: Network, peer: Network, costs: Costs) -> str:
+    rounds = zip(costs[network].turns, costs[peer].turns, strict=True)
+    return f"{statistics.median(own / theirs for own, theirs in rounds):.2f}"
+
+
+def time_cell(network: Network, costs: Costs) -> str:
+    return f"{statistics.median(costs[network].turns):.0f}"
+
+
+def print_table(title: str, networks: Sequence[Network], table: Table) -> None:
+    """Print the ratios against the first network, and then the microseconds."""
+    peer, *others = networks
+    rows = [[f"{title}, br_netfilter {' / '.join(MODES)}", *(load.title for load in table)]]
+    rows.append(["---"] * len(rows[0]))
+
+    def add_row(name: str, cell: Callable[[Costs], str]) -> None:
+        rows.append([name, *(" / ".join(map(cell, results)) for results in table.values())])
+
+    for network in others:
+        add_row(f"**{network.name}**, against {peer.name}", partial(ratio_cell, network, peer))
+    for network in networks:
+        add_row(f"{network.name}, in us", partial(time_cell, network))
+    for row in rows:
+        print(f"| {' | '.join(row)} |")
+    print(flush=True)
+
+
+def compare(stack: ExitStack, folder: Path, options: argparse.Namespace) -> None:
+    """Measure direct calls first, because a service adds rules to the hosts."""
+    swarm = Swarm(stack, folder / "swarm")
+    flannel = Flannel(stack, folder / "flannel", swarm.client)
+    default = Meshd(stack, folder / "default", accelerated=False)
+    accelerated = Meshd(stack, folder / "fast", accelerated=True)
+
+    networks = [swarm, flannel, default, accelerated]
+    print_table("Direct calls", networks, measure_table(networks, accelerated, options, direct=True))
+
+    balanced = [flannel, default, accelerated]  # Swarm's services need IPVS, which not every kernel has
+    for network in balanced:
+        network.add_service()
+    print_table("Service calls", balanced, measure_table(balanced, accelerated, options, direct=False))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=51)
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
+    options = parser.parse_args()
+    for program in PROGRAMS:
+        if shutil.which(program) is None:
+            sys.exit(f"{program} is not installed: .ci/setup bench")
+    if not Path("/proc/sys/net/bridge").exists():
+        sys.exit("this benchmark needs br_netfilter: modprobe br_netfilter")
+    with tempfile.TemporaryDirectory(prefix="meshd-bench-") as folder, ExitStack() as stack:
+        Path(folder).chmod(0o755)
+        compare(stack, Path(folder), options)
+
+
+if __name__ == "__main__":
+    with signals_raised():
+        main()
