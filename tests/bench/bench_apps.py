@@ -3,7 +3,7 @@
     python tests/bench/bench_apps.py [--rounds 51] [--loads keepalive short redis large]
 
 Prints the Markdown tables of docs/reference/performance.md, which also explains the method. Progress goes to
-stderr. Fails if a request fails, or if a host with acceleration does not accelerate open direct connections.
+stderr. Fails if a request fails, or if a host with acceleration does not accelerate open connections.
 """
 
 import argparse
@@ -74,7 +74,8 @@ def measure_table(
                 f"{client:.1f} on the client's host, {server:.1f} on the server's",
                 file=sys.stderr,
             )
-            if direct and load.keeps_connections and min(client, server) < 1:
+            fewest = min(client, server) if direct else server  # a caller's host must translate service calls
+            if load.keeps_connections and fewest < 1:
                 raise RuntimeError(f"{load.title}: most packets were not accelerated")
     return table
 
