@@ -80,13 +80,18 @@ def measure_table(
     return table
 
 
-def ratio_cell(network: Network, peer: Network, costs: Costs) -> str:
+def ratio(network: Network, peer: Network, costs: Costs) -> float:
     rounds = zip(costs[network].turns, costs[peer].turns, strict=True)
-    return f"{statistics.median(own / theirs for own, theirs in rounds):.2f}"
+    return statistics.median(own / theirs for own, theirs in rounds)
 
 
-def time_cell(network: Network, costs: Costs) -> str:
-    return f"{statistics.median(costs[network].turns):.0f}"
+def ratio_cell(network: Network, peer: Network, costs: Costs) -> str:
+    return f"{ratio(network, peer, costs):.2f}"
+
+
+def time_cell(network: Network, peer: Network, costs: Costs) -> str:
+    """Scale the peer's time. The machine's speed varies, so separate medians would not be comparable."""
+    return f"{ratio(network, peer, costs) * statistics.median(costs[peer].turns):.0f}"
 
 
 def print_table(title: str, networks: Sequence[Network], table: Table) -> None:
@@ -101,7 +106,7 @@ def print_table(title: str, networks: Sequence[Network], table: Table) -> None:
     for network in others:
         add_row(f"**{network.name}**, against {peer.name}", partial(ratio_cell, network, peer))
     for network in networks:
-        add_row(f"{network.name}, in us", partial(time_cell, network))
+        add_row(f"{network.name}, in us", partial(time_cell, network, peer))
     for row in rows:
         print(f"| {' | '.join(row)} |")
     print(flush=True)
