@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.features.acceleration.feature import AccelerationFeature
 from meshd.features.addresses.feature import AddressesFeature
 from meshd.features.apply.feature import ApplyFeature

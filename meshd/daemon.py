@@ -23,7 +23,7 @@ from meshd.api import metricsport, server
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.endpoints import adopt, detach, hostaccess, lan
-from meshd.features.hosts import invitations, ownaddress, rollback
+from meshd.features.hosts import invitations, ownaddress, vm_snapshot
 from meshd.features.hosts.feature import HostsFeature
 from meshd.features.hosts.health import status_line, update_status_line
 from meshd.features.networks.ensure import ensure_bridge
@@ -204,7 +204,7 @@ def _release_freed_memory() -> None:
 
 async def _gossip(cluster: Cluster) -> None:
     """Run the gossip loop. Its timer also measures event loop lag and checks the clocks."""
-    clocks = rollback.ClockJumpWatch(cluster, rollback.Clocks())
+    clocks = vm_snapshot.ClockJumpWatch(cluster, vm_snapshot.Clocks())
 
     def woken(late: float) -> None:
         cluster.lag.note(cluster.clock.now(), late)

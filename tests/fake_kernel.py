@@ -1,6 +1,6 @@
 """A kernel in memory for unit tests of the plan and the reconciler: strict about order (nothing can be put on or
 point to what is not there) and about what the kernel throws away by itself. The real one is in tests/kernel and in
-the lab; this file is written from kernel behaviour, independent of meshd.core.plan.changes.kernels."""
+the lab; this file is written from kernel behaviour, independent of meshd.core.plan.changes.set_operations."""
 
 import copy
 import errno

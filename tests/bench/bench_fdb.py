@@ -35,7 +35,7 @@ from meshd.daemon import GC_THRESHOLDS
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.watch import NETLINK_RCVBUF_BYTES, RTNLGRP_NEIGH
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 DEVICE = "vx0"
 DST = bytes((10, 0, 0, 2))
@@ -95,7 +95,7 @@ def run(netns, yardstick, count, rounds):
             lambda: [
                 answer
                 for answer in link.transact(
-                    rows.put_fdb(((op.key, op.value) for op in puts), {DEVICE: index})
+                    neighbours.put_fdb(((op.key, op.value) for op in puts), {DEVICE: index})
                 )
                 if answer is not None
             ]
@@ -138,9 +138,9 @@ def run(netns, yardstick, count, rounds):
             start, used = time.perf_counter(), time.thread_time()
             found = sum(
                 1
-                for chunk in link.dump(rows.dump_request(rows.AF_BRIDGE))
-                for row in rows.parse(chunk, {index})
-                if row.flags & rows.NTF_EXT_LEARNED
+                for chunk in link.dump(neighbours.dump_request(neighbours.AF_BRIDGE))
+                for row in neighbours.parse(chunk, {index})
+                if row.flags & neighbours.NTF_EXT_LEARNED
             )
             seconds["dump"].append((time.perf_counter() - start, time.thread_time() - used))
             assert found == count, f"{way}: {found} rows"

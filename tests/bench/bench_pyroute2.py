@@ -17,7 +17,7 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 from meshd.core.plan.objects import FdbKey, FdbTarget, NeighKey
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 COUNT, ROUNDS = 1000, 9
 VTEP = bytes((10, 0, 0, 2))
@@ -48,16 +48,16 @@ def cases():
     entries = [(FdbKey("vx0", mac, "self"), FdbTarget(dst=VTEP)) for mac in MACS]
     yield (
         "encode an FDB entry",
-        lambda: rows.put_fdb(entries, {"vx0": 7}),
+        lambda: neighbours.put_fdb(entries, {"vx0": 7}),
         lambda: [
             encode(ndmsg, ifindex=7, attrs=[("NDA_LLADDR", mac.hex(":")), ("NDA_DST", "10.0.0.2")])
             for mac in MACS
         ],
     )
-    events = rows.put_neigh([(NeighKey("br0", VTEP), mac) for mac in MACS], {"br0": 7})
+    events = neighbours.put_neigh([(NeighKey("br0", VTEP), mac) for mac in MACS], {"br0": 7})
     yield (
         "decode a neighbour event",
-        lambda: [list(rows.parse(event)) for event in events],
+        lambda: [list(neighbours.parse(event)) for event in events],
         lambda: [decode(ndmsg, event, "lladdr", "dst") for event in events],
     )
     info = ("IFLA_LINKINFO", {"attrs": [("IFLA_INFO_KIND", "veth")]})

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from meshd.core.plan.changes.ops import DelRoute, PutAddr, PutFdb, PutNeigh, PutRoute
-from meshd.core.plan.claims import ROUTE_PROTOCOL
 from meshd.core.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.rows import bymac
+from meshd.system.kernel.rtnetlink import bymac
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,
@@ -279,7 +279,7 @@ def test_addresses_and_routes_are_ours_by_protocol_device_and_table(marked):
 
 def test_where_the_kernel_tells_no_protocol_every_address_on_our_bridge_is_ours(marked, monkeypatch):
     batch(marked, "address add 10.0.0.1/24 dev mo1")
-    monkeypatch.setattr("meshd.system.kernel.rows.addresses.IFA_PROTO", 999)
+    monkeypatch.setattr("meshd.system.kernel.rtnetlink.addresses.IFA_PROTO", 999)
     assert [*dump(marked).ours.addrs] == [Addr("mo1", ip("10.0.0.1"), 24)]
 
 
@@ -316,7 +316,7 @@ def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_its_routes_are_not_
     )
     protocols = set()
     monkeypatch.setattr(
-        "meshd.system.kernel.rows.hostroutes.read", lambda *_, protocol=0: protocols.add(protocol) or []
+        "meshd.system.kernel.rtnetlink.hostroutes.read", lambda *_, protocol=0: protocols.add(protocol) or []
     )
     with netns.call(Namespace) as netns.kernel:
         found = dump(netns)

@@ -15,7 +15,7 @@ from meshd.system.kernel.apply import Applier
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.rows import addresses, rows
+from meshd.system.kernel.rtnetlink import addresses, neighbours
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, raising, refusal
 
@@ -84,7 +84,9 @@ def test_a_refusal_is_a_failure_unless_there_was_nothing_to_delete(rig, op, numb
 def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_decides(rig, number):
     op = ops.PutFdb(SELF, DST)
     assert rig.apply(op, errors=[errno.EEXIST, errno.ENOENT, number]) == ({op: number} if number else {})
-    assert rig.changes[1:] == rows.del_fdb([SELF], INDEX) + rows.put_fdb([(SELF, DST)], INDEX, replace=True)
+    assert rig.changes[1:] == neighbours.del_fdb([SELF], INDEX) + neighbours.put_fdb(
+        [(SELF, DST)], INDEX, replace=True
+    )
     assert rig.own_events.take_entry(("self", False, 5, MAC, None))
 
 
@@ -112,13 +114,13 @@ def many(count, *targets):
 
 def test_of_rows_in_the_way_ours_is_written_over_and_a_strangers_or_a_nexthops_is_deleted_first(rig):
     pairs = many(3, DST)
-    ours, theirs, former = rows.put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
-    there = [ours, theirs[:26] + bytes([rows.NTF_SELF]) + theirs[27:], former]
+    ours, theirs, former = neighbours.put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
+    there = [ours, theirs[:26] + bytes([neighbours.NTF_SELF]) + theirs[27:], former]
     rig.get = lambda asked: there[: len(asked)]
     todo = [ops.PutFdb(*pair) for pair in pairs]
     failed = rig.apply(*todo, errors=[*[errno.EEXIST] * 3, errno.ENOMEM, 0, 0, 0, errno.EPERM])
     assert failed == {todo[0]: errno.ENOMEM, todo[2]: errno.EPERM}
-    puts, deletes = rows.put_fdb(pairs, INDEX, replace=True), rows.del_fdb(dict(pairs), INDEX)
+    puts, deletes = neighbours.put_fdb(pairs, INDEX, replace=True), neighbours.del_fdb(dict(pairs), INDEX)
     assert rig.changes[3:] == [puts[0], deletes[1], puts[1], deletes[2], puts[2]]
 
 
@@ -131,14 +133,14 @@ def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected
     todo = [ops.PutAddr(ADDR), ops.DelFdb(SELF), *(kind(*pair) for pair in pairs), ops.DelAddr(ADDR)]
     assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
     assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
-    assert rig.changes[2:-1] == rows.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
+    assert rig.changes[2:-1] == neighbours.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
     assert all(rig.own_events.take_entry(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
 
 
 def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):
     first, second = many(2, DST)
     assert rig.apply(ops.PutRows(dict([first]), {}), ops.PutRows(dict([second]), {}), ops.DelFdb(SELF)) == {}
-    assert rig.changes == [*rows.put_fdb([first, second], INDEX), *rows.del_fdb([SELF], INDEX)]
+    assert rig.changes == [*neighbours.put_fdb([first, second], INDEX), *neighbours.del_fdb([SELF], INDEX)]
 
 
 def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_expected(rig):

@@ -11,13 +11,13 @@ import pytest
 from meshd.core.plan import elements, names
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement
-from meshd.core.plan.claims import ROUTE_PROTOCOL
 from meshd.core.plan.desired import desired
 from meshd.core.plan.objects import FdbKey, FdbTarget
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.model import Attachment
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.rows import rows
-from meshd.system.kernel.rows.nexthops import NEXTHOP_BASE
+from meshd.system.kernel.rtnetlink import neighbours
+from meshd.system.kernel.rtnetlink.nexthops import NEXTHOP_BASE
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, World, facts, id_of, ip4
@@ -100,8 +100,8 @@ def reaches(container):
 
 
 def targets(host):
-    rows = host.netns.json("bridge", "-j", "fdb", "show", "dev", names.vxlan(BLUE))
-    return {row["mac"]: row["dst"] for row in rows if "dst" in row}
+    entries = host.netns.json("bridge", "-j", "fdb", "show", "dev", names.vxlan(BLUE))
+    return {row["mac"]: row["dst"] for row in entries if "dst" in row}
 
 
 def test_a_hosts_new_address_moves_each_of_its_rows(pair):
@@ -139,8 +139,10 @@ def test_rows_of_an_earlier_version_are_turned_into_these_and_no_packet_is_lost(
 
     def turn_back():
         """As an earlier version does where it finds addresses; between the two a packet may be lost."""
-        row = functools.partial(rows.put_fdb, index=index)
-        pairs = [(rows.del_fdb([key], index)[0], row([(key, FdbTarget(nhid=group))])[0]) for key in keys]
+        row = functools.partial(neighbours.put_fdb, index=index)
+        pairs = [
+            (neighbours.del_fdb([key], index)[0], row([(key, FdbTarget(nhid=group))])[0]) for key in keys
+        ]
         assert set(here.namespace._netlink.transact([*itertools.chain(*pairs)])) == {None}
 
     here.netns.call(turn_back)

@@ -33,7 +33,7 @@ LONG_PYTEST = ("env", "MESHD_REAL=1", *PYTEST)
 KERNEL_DEPENDENT = (
     "tests/kernel/netlink/test_kernel_watch.py",
     "--deselect=tests/kernel/netlink/test_kernel_watch.py::test_what_somebody_else_does_is_told",  # slow
-    "tests/kernel/rows/test_kernel_rows.py",
+    "tests/kernel/rtnetlink/test_kernel_neighbours.py",
     "tests/kernel/test_kernel_actual.py",
     "tests/kernel/test_kernel_apply.py",
     "tests/kernel/devices/test_kernel_links.py",

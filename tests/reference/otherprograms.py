@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshd.core.plan import claims, marks, names
+from meshd.core.plan import marks, names, reserved_numbers
 from meshd.core.plan.inventory import Claim, Space, Value
 
 
@@ -129,8 +129,8 @@ _SHARED_BITS = (
 )
 
 OVERLAPS = (
-    Overlap(names.MARK, Space.ZONE, claims.DNS_ZONE, "None: no host is given this zone"),
-    Overlap(names.MARK, Space.ZONE, claims.REFUSAL_ZONE, "None: no host is given this zone"),
+    Overlap(names.MARK, Space.ZONE, reserved_numbers.DNS_ZONE, "None: no host is given this zone"),
+    Overlap(names.MARK, Space.ZONE, reserved_numbers.REFUSAL_ZONE, "None: no host is given this zone"),
     Overlap("wg-quick", Space.RULE_PRIORITY, range(51, 53), "None: meshd's copies take a lower number"),
     Overlap(
         "Tailscale", Space.MARK_BITS, marks.POD_VERDICT, "None: it is in Tailscale's mask, but never set"

@@ -9,7 +9,7 @@ import pytest
 from meshd import config
 from meshd.__main__ import main
 from meshd.config import Settings, own_name, parse, seeds_family
-from meshd.core.plan import claims
+from meshd.core.plan import reserved_numbers
 from meshd.errors import ConfigError
 from meshd.seed import FORM
 from tests.lab.labtools import long_except
@@ -363,4 +363,4 @@ def test_numbers_that_hosts_of_two_versions_must_agree_on_stay():
         "VNI_MAX": 16_777_215, "SUBNETS_MAX": 16,
     }  # fmt: skip
     assert {name: getattr(config, name) for name in agreed} == agreed
-    assert claims.ROUTE_PROTOCOL == 109
+    assert reserved_numbers.ROUTE_PROTOCOL == 109

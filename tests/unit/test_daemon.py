@@ -238,7 +238,7 @@ async def test_the_daemon_starts_on_a_libc_without_mallopt(process, monkeypatch)
 
 
 async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
-    process.steps.skip("clocks", daemon.rollback.ClockJumpWatch, "check")
+    process.steps.skip("clocks", daemon.vm_snapshot.ClockJumpWatch, "check")
     async with process.running() as cluster:
         _, woken, every_s = process.steps.args["gossip"]
         woken(0.25)

@@ -28,7 +28,7 @@ from meshd.features.hosts.views import seeds
 from meshd.messages import Query
 from meshd.model import HOST_NETNS, Address, Attachment, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
 from meshd.system.agent.streams import FAILURES
-from meshd.system.kernel.firewall.openings import Edit
+from meshd.system.kernel.firewall.accept_rules import Edit
 from meshd.system.kernel.netlink.watch import KernelEvent
 from meshd.system.storage import identity
 from tests.support.machine import blue_with_web

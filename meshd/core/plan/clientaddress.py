@@ -25,7 +25,7 @@ back.
 """
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import CLIENT_LABEL, MASQUERADED_TTL, OWN_CALL_TTL
+from meshd.core.plan.reserved_numbers import CLIENT_LABEL, MASQUERADED_TTL, OWN_CALL_TTL
 
 VOUCHING_BITS = marks.POD_REPLY | marks.POD_VERDICT
 

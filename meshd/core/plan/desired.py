@@ -19,12 +19,12 @@ import msgspec
 
 from meshd import config
 from meshd.core.plan import firewall, lanroutes, names, objects, tunnel
-from meshd.core.plan.changes import kernels
-from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.host.bridges import lan_link
-from meshd.core.plan.part import Part, add_local, add_remotes, add_service, add_service_macs
-from meshd.core.plan.served import SERVICES_MAC
+from meshd.core.plan.network_state import Part, add_local, add_remotes, add_service, add_service_macs
+from meshd.core.plan.reserved_numbers import NAME_TABLE
+from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.plan.view import View
 from meshd.core.state.addresses.layout import Prefix
@@ -65,7 +65,7 @@ Every container must see gratuitous ARP, which the kernel does not forward to a 
 """
 
 SERVICES_PORT = objects.Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
-"""The flags of the dummy bridge port that lets a ``bridge`` network answer ARP for services (served.py)."""
+"""The flags of the dummy bridge port that lets a ``bridge`` network answer ARP for services."""
 
 LINK_LOCAL_PREFIX = 64
 """The prefix length of a link-local address (RFC 4291).
@@ -118,9 +118,9 @@ def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
     # entries takes 5 ms, and adding them with update() takes 40 ms.
     for kernel in by_size[:1]:
         whole.fdb, whole.neigh = kernel.fdb.copy(), kernel.neigh.copy()
-        kernels.join(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
+        set_operations.join(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
     for kernel in by_size[1:]:
-        kernels.join(whole, kernel)
+        set_operations.join(whole, kernel)
     return whole
 
 
@@ -188,7 +188,7 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
         add_end(part, view, id_, view.endpoints[id_], network)
     part.devices = devices(view, part, network)
     for share in (part.devices, *part.local_objects.values()):
-        kernels.join(part.kernel, share)
+        set_operations.join(part.kernel, share)
     links, host = part.kernel.links, names.host(network_id)
     if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
         links[host] = msgspec.structs.replace(links[host], localnet=True)
@@ -200,7 +200,7 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
 
 
 def _services(part: Part, view: View, network: Network) -> None:
-    """Add the FDB and neighbour entries from which the bridge answers ARP for services (plan/served.py)."""
+    """Add the FDB and neighbour entries from which the bridge answers ARP for services."""
     for id_, service in view.services.items():
         if service.network == part.id:
             add_service(part, network, id_, service)

@@ -29,10 +29,10 @@ answer pings.
 
 ``closed``: an internal network can reach the host's name server, but no other service on the host. On any
 network, the name server's address offers only DNS and the feeds, because other firewalls accept all traffic
-to that address (plan/host/openings.py). Neighbour discovery is allowed so that the name server can be found
-over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's health
-checks need them. Port 0 is accepted because connections to an internal network's service are redirected there
-if the service has no backends, so that the kernel refuses them.
+to that address (plan/host/accept_rules.py). Neighbour discovery is allowed so that the name server can be
+found over IPv6. It reveals only the bridge's own addresses. TCP replies are accepted because this host's
+health checks need them. Port 0 is accepted because connections to an internal network's service are
+redirected there if the service has no backends, so that the kernel refuses them.
 
 ``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
@@ -102,7 +102,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from meshd import config
 from meshd.core.plan import clientaddress, linklocal, marks, names
-from meshd.core.plan.claims import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
 from meshd.core.plan.elements import (
     FIELD_BYTES,
     SETS,
@@ -118,6 +117,7 @@ from meshd.core.plan.elements import (
 )
 from meshd.core.plan.objects import Link
 from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.reserved_numbers import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
 from meshd.core.plan.tunnel import SITE
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING

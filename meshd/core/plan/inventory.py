@@ -1,9 +1,9 @@
 """Lists every kernel resource that meshd claims. No I/O.
 
-The numbers are chosen in claims.py, marks.py and names.py, so that an idle daemon need not load these lists.
-Tests fail if a claim overlaps another or one in tests/reference/otherprograms.py, or if a lab's kernel shows
-a resource that is missing here.
-`make reference` turns the lists into docs/reference/resources.md.
+The numbers are chosen in reserved_numbers.py, marks.py and names.py, so that an idle daemon need not load
+these lists. Tests fail if a claim overlaps another or one in tests/reference/otherprograms.py, or if a lab's
+kernel shows a resource that is missing here. `make reference` turns the lists into
+docs/reference/resources.md.
 """
 
 import enum
@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from meshd import config
-from meshd.core.plan import claims, marks, names, tunnel
+from meshd.core.plan import marks, names, reserved_numbers, tunnel
 
 
 class Space(enum.Enum):
@@ -109,75 +109,99 @@ ON_HOST = (
     ),
     *_own(
         Space.ROUTING_TABLE,
-        (claims.NAME_TABLE, "Routes into internal networks, for DNS replies and services"),
-        (claims.RECEIVED_TABLE, "MTUs for received IPv4 packets"),
-        (_span(claims.FIRST_TUNNEL_TABLE, 1 << 16), "MTUs of paths to hosts: the first plus the VXLAN port"),
-        (claims.RETURN_TABLES, "The way back to forwarded clients, one table per network"),
-        (claims.ACCESS_TABLES, "The way back to containers, one table per --host-access network"),
-        (claims.HANDOVER_TABLES, "A few of these replace the previous two kinds while the daemon is stopped"),
+        (reserved_numbers.NAME_TABLE, "Routes into internal networks, for DNS replies and services"),
+        (reserved_numbers.RECEIVED_TABLE, "MTUs for received IPv4 packets"),
+        (
+            _span(reserved_numbers.FIRST_TUNNEL_TABLE, 1 << 16),
+            "MTUs of paths to hosts: the first plus the VXLAN port",
+        ),
+        (reserved_numbers.RETURN_TABLES, "The way back to forwarded clients, one table per network"),
+        (reserved_numbers.ACCESS_TABLES, "The way back to containers, one table per --host-access network"),
+        (
+            reserved_numbers.HANDOVER_TABLES,
+            "A few of these replace the previous two kinds while the daemon is stopped",
+        ),
     ),
     *_own(
         Space.RULE_PRIORITY,
-        (claims.EARLY_RULE_PRIORITIES, "Copies of meshd's rules, ahead of a VPN that started later"),
-        (claims.RULE_PRIORITY, "The rules for meshd's routing tables, and for its WireGuard tunnel"),
-        (claims.FLUSH_RULE_PRIORITY, "A rule that exists for a moment, to invalidate cached routes"),
+        (
+            reserved_numbers.EARLY_RULE_PRIORITIES,
+            "Copies of meshd's rules, ahead of a VPN that started later",
+        ),
+        (
+            reserved_numbers.RULE_PRIORITY,
+            "The rules for meshd's routing tables, and for its WireGuard tunnel",
+        ),
+        (
+            reserved_numbers.FLUSH_RULE_PRIORITY,
+            "A rule that exists for a moment, to invalidate cached routes",
+        ),
     ),
     *_own(
         Space.PROTOCOL,
-        (claims.ROUTE_PROTOCOL, "Networks' routes and addresses"),
-        (claims.LAN_ADDRESS_PROTOCOL, "Services' LAN addresses"),
+        (reserved_numbers.ROUTE_PROTOCOL, "Networks' routes and addresses"),
+        (reserved_numbers.LAN_ADDRESS_PROTOCOL, "Services' LAN addresses"),
     ),
     *_own(
         Space.METRIC,
-        (claims.LIMIT_METRIC, "Routes to endpoints behind a path with a small MTU"),
-        (claims.ROUTE_METRIC, "Routes into networks"),
-        (claims.FALLBACK_METRIC, "Routes that discard encrypted networks' packets while the tunnel is down"),
+        (reserved_numbers.LIMIT_METRIC, "Routes to endpoints behind a path with a small MTU"),
+        (reserved_numbers.ROUTE_METRIC, "Routes into networks"),
+        (
+            reserved_numbers.FALLBACK_METRIC,
+            "Routes that discard encrypted networks' packets while the tunnel is down",
+        ),
     ),
     *_own(
         Space.TC_PREFERENCE,
-        (claims.BARRIER_PREFERENCE, "Keeps isolated endpoints closed if nftables is flushed"),
-        (claims.SECOND_PASS_PREFERENCE, "Passes frames for a path with a small MTU through the bridge again"),
-        (claims.ACCELERATION_PREFERENCE, "Acceleration, also on the host's own interface"),
+        (reserved_numbers.BARRIER_PREFERENCE, "Keeps isolated endpoints closed if nftables is flushed"),
+        (
+            reserved_numbers.SECOND_PASS_PREFERENCE,
+            "Passes frames for a path with a small MTU through the bridge again",
+        ),
+        (reserved_numbers.ACCELERATION_PREFERENCE, "Acceleration, also on the host's own interface"),
     ),
     *_own(
         Space.ZONE,
-        (claims.ENTRY_ZONES, "Clients that other hosts forward, one zone per host"),
-        (claims.DNS_ZONE, "Redirected DNS queries"),
-        (claims.REFUSAL_ZONE, "Denied packets that get an error as their answer"),
+        (reserved_numbers.ENTRY_ZONES, "Clients that other hosts forward, one zone per host"),
+        (reserved_numbers.DNS_ZONE, "Redirected DNS queries"),
+        (reserved_numbers.REFUSAL_ZONE, "Denied packets that get an error as their answer"),
     ),
     *_own(
         Space.LABEL,
-        (claims.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
-        (claims.FEED_LABEL, "Connections to the feeds"),
-        (claims.UPLINK_LABEL, "Connections through a second uplink"),
+        (reserved_numbers.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
+        (reserved_numbers.FEED_LABEL, "Connections to the feeds"),
+        (reserved_numbers.UPLINK_LABEL, "Connections through a second uplink"),
     ),
     *_own(
         Space.LOG_GROUP,
         (config.VXLAN_PORT, "Reports oversized packets. The number follows `[vxlan] port`"),
-        (claims.CONNECTION_LOG_GROUP, "Reports the connections that the policy tracks"),
+        (reserved_numbers.CONNECTION_LOG_GROUP, "Reports the connections that the policy tracks"),
     ),
     *_own(
         Space.PACKET_PRIORITY,
         (range(1, 9), "Intermediate results and counters of the policy"),
-        (priority(claims.FORWARDED_QUERY), "A DNS query that a container forwards"),
-        (claims.HEALTH_CHECK_PRIORITY, "A health check"),
-        (priority(claims.ACCEPTED_OUT), "A packet that the sender's policy has accepted"),
-        (priority(claims.REFUSED), "A denied packet that gets an error as its answer"),
-        (priority(claims.DEFERRED), "A pod's packet whose verdict waits for kube-proxy"),
-        (priority(claims.DEFERRED_TRACKED), "Such a packet, if kube-proxy has not translated it"),
-        (priority(claims.DEFERRED_TRANSLATED), "Such a packet, if kube-proxy has translated it"),
-        (priority(claims.FROM_NODE), "A packet from a Kubernetes node to a pod"),
-        (claims.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
-        (priority(claims.PATH_PROBE), "A probe of the path to another host"),
-        (claims.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
-        (claims.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
-        (_span(claims.FIRST_QUERY_LABEL, 1 << 24), "A DNS query from a port of Docker's own bridges"),
+        (priority(reserved_numbers.FORWARDED_QUERY), "A DNS query that a container forwards"),
+        (reserved_numbers.HEALTH_CHECK_PRIORITY, "A health check"),
+        (priority(reserved_numbers.ACCEPTED_OUT), "A packet that the sender's policy has accepted"),
+        (priority(reserved_numbers.REFUSED), "A denied packet that gets an error as its answer"),
+        (priority(reserved_numbers.DEFERRED), "A pod's packet whose verdict waits for kube-proxy"),
+        (priority(reserved_numbers.DEFERRED_TRACKED), "Such a packet, if kube-proxy has not translated it"),
+        (priority(reserved_numbers.DEFERRED_TRANSLATED), "Such a packet, if kube-proxy has translated it"),
+        (priority(reserved_numbers.FROM_NODE), "A packet from a Kubernetes node to a pod"),
+        (reserved_numbers.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
+        (priority(reserved_numbers.PATH_PROBE), "A probe of the path to another host"),
+        (reserved_numbers.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
+        (reserved_numbers.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
+        (
+            _span(reserved_numbers.FIRST_QUERY_LABEL, 1 << 24),
+            "A DNS query from a port of Docker's own bridges",
+        ),
     ),
     *_own(
         Space.TTL,
-        (claims.OWN_CALL_TTL, "A pod's call to itself through a Kubernetes Service"),
-        (claims.MASQUERADED_TTL, "A client that another program has masqueraded"),
-        (claims.MASQUERADED_TTL + 1, "Replaces these two on a node's own packets to pods"),
+        (reserved_numbers.OWN_CALL_TTL, "A pod's call to itself through a Kubernetes Service"),
+        (reserved_numbers.MASQUERADED_TTL, "A client that another program has masqueraded"),
+        (reserved_numbers.MASQUERADED_TTL + 1, "Replaces these two on a node's own packets to pods"),
     ),
     *_own(
         Space.DEVICE,
@@ -192,7 +216,10 @@ ON_HOST = (
         (names.SINK + _ID, "Discards the tunnel's packets while it is down"),
         ("wgc" + _ID, "A WireGuard client's device, until it moves into its namespace"),
     ),
-    *_own(Space.DEVICE_GROUP, (claims.DELETION_GROUPS, "Devices that are being deleted join a random one")),
+    *_own(
+        Space.DEVICE_GROUP,
+        (reserved_numbers.DELETION_GROUPS, "Devices that are being deleted join a random one"),
+    ),
     *_own(
         Space.PORT,
         (config.VXLAN_PORT, "VXLAN (UDP)"),
@@ -201,8 +228,11 @@ ON_HOST = (
         (names.FEED_PORT, "The feeds (TCP), on the name server's addresses"),
         (config.METRICS_PORT, "Metrics (TCP), if turned on"),
         (config.WIREGUARD_PORT, "WireGuard between hosts (UDP)"),
-        (claims.CLIENT_PORTS, "WireGuard clients (UDP), one port each"),
-        (claims.VXLAN_SOURCE_PORTS, "The source ports of VXLAN packets (UDP); nothing listens on them"),
+        (reserved_numbers.CLIENT_PORTS, "WireGuard clients (UDP), one port each"),
+        (
+            reserved_numbers.VXLAN_SOURCE_PORTS,
+            "The source ports of VXLAN packets (UDP); nothing listens on them",
+        ),
     ),
     *_own(
         Space.ADDRESS,
@@ -218,9 +248,17 @@ IN_CONTAINERS = (
         ("meshd_names_*", "Redirects a Docker container's DNS queries. Its number is also a conntrack zone"),
         ("meshctl_watch_*", "Follows the probes of a running `meshctl trace`"),
     ),
-    *_own(Space.ROUTING_TABLE, (_span(claims.FIRST_CONTAINER_TABLE, 1 << 24), "One table per interface")),
-    *_own(Space.RULE_PRIORITY, (claims.CONTAINER_RULE_PRIORITIES, "Source routing with several interfaces")),
-    *_own(Space.PACKET_PRIORITY, (claims.DOCKER_QUERY_PRIORITY, "A DNS query that goes on to Docker")),
+    *_own(
+        Space.ROUTING_TABLE,
+        (_span(reserved_numbers.FIRST_CONTAINER_TABLE, 1 << 24), "One table per interface"),
+    ),
+    *_own(
+        Space.RULE_PRIORITY,
+        (reserved_numbers.CONTAINER_RULE_PRIORITIES, "Source routing with several interfaces"),
+    ),
+    *_own(
+        Space.PACKET_PRIORITY, (reserved_numbers.DOCKER_QUERY_PRIORITY, "A DNS query that goes on to Docker")
+    ),
 )
 
 

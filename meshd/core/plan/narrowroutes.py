@@ -12,8 +12,8 @@ tunnel address makes the VXLAN device return errors there too. hosts/pathlimits.
 
 from collections.abc import Collection, Iterable, Mapping
 
-from meshd.core.plan.claims import FIRST_TUNNEL_TABLE, LIMIT_METRIC, NAME_TABLE, RECEIVED_TABLE
 from meshd.core.plan.objects import Route
+from meshd.core.plan.reserved_numbers import FIRST_TUNNEL_TABLE, LIMIT_METRIC, NAME_TABLE, RECEIVED_TABLE
 from meshd.core.plan.routing import (
     KERNEL_PROTOCOL,
     LOCAL_TABLE,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from meshd.core.plan.claims import ROUTE_PROTOCOL, RULE_PRIORITY
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.core.plan.rulesets import Ruleset
 from meshd.model import text_ip
 

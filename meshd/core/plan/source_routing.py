@@ -27,10 +27,10 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from meshd.core.plan.claims import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.core.plan.elements import PROTOCOLS
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.publish import parse_known
+from meshd.core.plan.reserved_numbers import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.model import Endpoint, Network, text_ip
 

@@ -16,8 +16,8 @@ import msgspec
 
 from meshd.config import MTU_DEFAULT, VXLAN_PORT
 from meshd.core.plan import names, routing
-from meshd.core.plan.claims import FALLBACK_METRIC, ROUTE_METRIC
 from meshd.core.plan.objects import Finding
+from meshd.core.plan.reserved_numbers import FALLBACK_METRIC, ROUTE_METRIC
 from meshd.core.plan.routing import MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.encrypted import tunnel_room

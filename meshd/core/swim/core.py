@@ -5,8 +5,8 @@ After every input, the caller drains take_sends, take_flood, take_items and take
 store accepts to ``observe``. Times are monotonic seconds.
 
 A *claim* is a statement about a host's state at some incarnation. This module connects members.py (which
-claim wins), probe.py (which hosts do not answer), others.py (suspicions and events about other hosts) and
-own.py (this host's claims about itself).
+claim wins), probe.py (which hosts do not answer), peer_claims.py (suspicions and events about other hosts)
+and local_member.py (this host's claims about itself).
 """
 
 import math
@@ -16,11 +16,11 @@ import msgspec
 
 from meshd.config import RESTART_MAX_S
 from meshd.core.swim import events, health
+from meshd.core.swim.local_member import ClaimResult, OwnClaim
 from meshd.core.swim.members import VIEW_ACCUSES, Roster, State, is_valid_claim
-from meshd.core.swim.others import PeerStates
 from meshd.core.swim.outbox import Flood, Outbox, drain
 from meshd.core.swim.overload import LATE_S, Overload
-from meshd.core.swim.own import ClaimResult, OwnClaim
+from meshd.core.swim.peer_claims import PeerStates
 from meshd.core.swim.probe import Prober
 from meshd.core.swim.relay import Relays
 from meshd.core.swim.ring import PeriodClock

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from meshd.core.plan.changes.findings import WHY_ABSENT
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE
 from meshd.core.plan.objects import Finding
+from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, ipsec, plan, underlay

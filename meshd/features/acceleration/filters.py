@@ -11,7 +11,11 @@ import errno
 import socket
 from typing import NamedTuple
 
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE
+from meshd.core.plan.reserved_numbers import (
+    ACCELERATION_PREFERENCE,
+    BARRIER_PREFERENCE,
+    SECOND_PASS_PREFERENCE,
+)
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import tcfilters as tc
 from meshd.system.kernel.netlink import frames

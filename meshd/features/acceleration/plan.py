@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.elements import Element
+from meshd.core.plan.network_state import Part
 from meshd.core.plan.objects import FdbKey, FdbTarget, Port
-from meshd.core.plan.part import Part
 from meshd.core.plan.view import View
 from meshd.core.state.networks import allowed, routed, vips
 from meshd.core.state.networks.encrypted import is_encrypted

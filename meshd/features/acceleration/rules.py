@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import SAMPLED_PRIORITY
 from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.reserved_numbers import SAMPLED_PRIORITY
 from meshd.core.plan.rulesets import Ruleset
 
 _SAMPLING = f"""\

@@ -5,13 +5,13 @@ import socket
 import struct
 from pathlib import Path
 
-from meshd.core.plan.claims import EARLY_RULE_PRIORITIES, FLUSH_RULE_PRIORITY
+from meshd.core.plan.reserved_numbers import EARLY_RULE_PRIORITIES, FLUSH_RULE_PRIORITY
 from meshd.core.plan.routing import KERNEL_PROTOCOL
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import sysctls
 from meshd.system.kernel.netlink.netlink import Netlink, connect
-from meshd.system.kernel.rows.routing import Routing
+from meshd.system.kernel.rtnetlink.routing import Routing
 
 SIOCGIFHWADDR, ARPHRD_ETHER = 0x8927, 1
 SIOCGIFFLAGS, IFF_NOARP = 0x8913, 0x80

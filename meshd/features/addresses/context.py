@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.system.agent.cluster import Cluster

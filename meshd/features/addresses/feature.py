@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.store import Change
 from meshd.features.addresses import answers, changed, space
 from meshd.features.addresses.confirmations import Confirmations

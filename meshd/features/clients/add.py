@@ -10,8 +10,8 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.plan.claims import CLIENT_PORTS
 from meshd.core.plan.publish import Publication
+from meshd.core.plan.reserved_numbers import CLIENT_PORTS
 from meshd.core.state import labels
 from meshd.core.wire import hostkeys
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable

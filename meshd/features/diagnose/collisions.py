@@ -14,7 +14,7 @@ from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import markrules
 from meshd.system.kernel.firewall.markrules import WHOLE, Assignment, Comparison, Use
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import hostroutes, routing, rules
+from meshd.system.kernel.rtnetlink import hostroutes, routing, rules
 
 MARKS, TABLES = "packet marks", "routing tables"
 NAMED_MAX = 5  # Calico alone has hundreds of such rules

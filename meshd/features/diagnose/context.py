@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import NoneType
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.rulings import Judge, Ruling
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts.mtuwatch import MtuWatch

@@ -20,10 +20,10 @@ from meshd.config import Settings
 from meshd.core.node import Node
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
-from meshd.core.plan.claims import HEALTH_CHECK_PRIORITY
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.host import forwarding
 from meshd.core.plan.objects import ClosedChain, Finding
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.errors import BadRequest, KernelError, MeshdError

@@ -18,9 +18,9 @@ from meshd.features.diagnose.facts import Route
 from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
-from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import RTA_DPORT, RTA_DST, RTA_IP_PROTO, RTA_SRC, RTM_GETROUTE
-from meshd.system.kernel.rows.rules import FIB_RULE_INVERT, FR_ACT_TO_TBL
+from meshd.system.kernel.rtnetlink import hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import RTA_DPORT, RTA_DST, RTA_IP_PROTO, RTA_SRC, RTM_GETROUTE
+from meshd.system.kernel.rtnetlink.rules import FIB_RULE_INVERT, FR_ACT_TO_TBL
 
 RTA_IIF, RTA_MARK = 3, 16
 MAIN, LOCAL = 254, 255

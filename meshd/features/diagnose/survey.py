@@ -15,7 +15,7 @@ from meshd.features.diagnose import routing
 from meshd.features.diagnose.facts import Device, Qdisc, Route, Rule, Survey
 from meshd.system.kernel.firewall import legacy
 from meshd.system.kernel.netlink import iproute, netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 IFF_UP, IFF_NOARP, IFF_LOWER_UP = 0x1, 0x80, 0x10000
 PORT_STATES = ("disabled", "listening", "learning", "forwarding", "blocking")

@@ -18,9 +18,14 @@ identifies the client.
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 
-from meshd.core.plan.claims import DNS_ZONE, FIRST_QUERY_LABEL, FORWARDED_QUERY, UNREACHABLE_PRIORITY
 from meshd.core.plan.elements import Elements, SetSpec
 from meshd.core.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
+from meshd.core.plan.reserved_numbers import (
+    DNS_ZONE,
+    FIRST_QUERY_LABEL,
+    FORWARDED_QUERY,
+    UNREACHABLE_PRIORITY,
+)
 from meshd.core.plan.rulesets import Ruleset
 from meshd.system.kernel.firewall.nameserver import OtherPort
 

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.routing import Entry, Prefix, RouteSet, RoutingRule
 from meshd.core.plan.source_routing import has_default_route
 from meshd.model import Network

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
 from meshd.core.plan.publish import Publication, stored_form
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.errors import NotFound
 from meshd.features.endpoints import publish
 from meshd.features.endpoints.records import next_version, own_item

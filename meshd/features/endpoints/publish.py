@@ -27,7 +27,7 @@ from meshd.core.plan.publish import (
     parse_all,
     stored_form,
 )
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.features.networks import networks

@@ -8,7 +8,7 @@ table, so addresses are collected for a periodic job, unless one is assigned aga
 from typing import NamedTuple
 
 from meshd.core.plan.changes.stale_flows import FlowChanges
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.addresses.singles import occupied_indices
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId

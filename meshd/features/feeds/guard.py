@@ -7,9 +7,9 @@ is down. So the table stays then. It keeps other local users from answering, and
 leaving the host once the name server's address has been removed.
 """
 
-from meshd.core.plan.claims import FEED_LABEL
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.names import FEED_PORT, NAME_SERVERS
+from meshd.core.plan.reserved_numbers import FEED_LABEL
 from meshd.core.plan.rulesets import Ruleset
 
 _SETS = {"port": SetSpec("inet", ("inet_service",))}

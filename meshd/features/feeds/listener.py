@@ -1,7 +1,7 @@
 """Listens for feed requests while a feed is turned on.
 
 The feeds use the name server's addresses. Those are the same on every host, containers on internal networks
-can reach them too, and meshd already makes other firewalls accept them (plan/host/openings.py).
+can reach them too, and meshd already makes other firewalls accept them (plan/host/accept_rules.py).
 """
 
 import contextlib

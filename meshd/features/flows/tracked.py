@@ -12,8 +12,8 @@ from typing import Literal, NamedTuple
 from meshd.core.plan.elements import IFNAME_BYTES, PREFIX
 from meshd.errors import KernelError
 from meshd.features.flows.shapes import LookBack
-from meshd.features.policy.nftables.fragments import FAMILY, IN, OUT
 from meshd.features.policy.nftables.reusedports import LINGER_S
+from meshd.features.policy.nftables.templates import FAMILY, IN, OUT
 from meshd.features.policy.nftables.tracking import BRIEF_S, FLOW_S, HALF_CLOSED_S, IDLE_S
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import nftelements

@@ -3,7 +3,7 @@
 If a starting host finds that its address differs from the one in its record, it sends a handshake datagram
 (HELLO) to the recorded address. If a daemon with the same identity answers, the starting host is the copy,
 and takes a new identity. Two such daemons that are already running learn of each other through their records,
-and swim/own.py decides which one continues.
+and swim/local_member.py decides which one continues.
 """
 
 import os

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from meshd.core import node
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.base import Feature

@@ -24,7 +24,7 @@ from meshd.core.plan import clamp, names, tunnel
 from meshd.core.plan.kerneloptions import MISSING, MissingOptionError
 from meshd.core.plan.narrowroutes import NarrowRoutes
 from meshd.core.plan.objects import Finding, Route
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
 from meshd.core.state.pathcheck import Limit, limit_of, relayed_limit
 from meshd.errors import KernelError

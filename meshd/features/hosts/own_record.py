@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.alarms import AlarmKind
-from meshd.core.swim.own import CLONE_QUIET_S
+from meshd.core.swim.local_member import CLONE_QUIET_S
 from meshd.errors import Unavailable
 from meshd.model import HostFacts, Item, Kind, Version
 from meshd.system.agent.cluster import Cluster

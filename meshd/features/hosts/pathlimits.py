@@ -7,10 +7,10 @@ from contextlib import suppress
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import clamp, names
-from meshd.core.plan.claims import NAME_TABLE, RECEIVED_TABLE
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.objects import Route
-from meshd.core.plan.served import Served, entry_mac
+from meshd.core.plan.reserved_numbers import NAME_TABLE, RECEIVED_TABLE
+from meshd.core.plan.service_devices import Served, entry_mac
 from meshd.core.plan.tunnel import LOCAL_TABLE
 from meshd.core.state.pathcheck import Limit
 from meshd.errors import KernelError

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 from meshd.core.node import TopologyChanged
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature, Metric
 from meshd.features.monitor.local import LocalChecks

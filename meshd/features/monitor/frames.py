@@ -8,8 +8,8 @@ to a reserved link-local MAC, which no bridge forwards: containers neither see p
 import socket
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import PATH_PROBE
 from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.reserved_numbers import PATH_PROBE
 from meshd.core.plan.rulesets import Ruleset
 from meshd.model import Address
 

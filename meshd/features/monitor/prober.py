@@ -19,7 +19,7 @@ from meshd import messages, shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
 from meshd.errors import KernelError

@@ -16,7 +16,7 @@ import msgspec
 from meshd.core.state.networks import switches
 from meshd.errors import MeshdError
 from meshd.features.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
-from meshd.runtimes.cni import keys, mesos, names
+from meshd.runtimes.cni import mesos, names, unknown_options
 from meshd.runtimes.cni.labels import ARG_PREFIX, labels_of
 from meshd.system.http.body import convert, depth
 
@@ -51,7 +51,7 @@ NAME_MAX_CHARS = 255  # limit for a container id or configuration name, which th
 SHOWN_CHARS = 80  # how many characters of the input an error message quotes
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
-KEYS = (*keys.WRITTEN_BY_OPERATORS, *keys.WRITTEN_BY_RUNTIMES)
+KEYS = (*unknown_options.WRITTEN_BY_OPERATORS, *unknown_options.WRITTEN_BY_RUNTIMES)
 RUNTIME_ARGS = ("K8S_", "NOMAD_", ARG_PREFIX)
 ARGS = ("IP", "MAC", "IGNOREUNKNOWN")
 VALID = "cni.dev/valid-attachments"
@@ -189,13 +189,15 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
     """Refuse misspelt keys, and settings that meshd would silently ignore."""
     for key in _unknown_keys(raw):
         what = f"{key[:SHOWN_CHARS]}: {quoted(raw[key])}: meshd has no such key"
-        if key.lower() in keys.NETWORK_SETTINGS:
+        if key.lower() in unknown_options.NETWORK_SETTINGS:
             hint = "network settings belong to meshctl network create; the keys here are "
-            raise CniRefusal(Code.UNSUPPORTED, what, hint + ", ".join(keys.WRITTEN_BY_OPERATORS))
-        if meant := keys.misspelling_of(key, KEYS):
+            raise CniRefusal(Code.UNSUPPORTED, what, hint + ", ".join(unknown_options.WRITTEN_BY_OPERATORS))
+        if meant := unknown_options.misspelling_of(key, KEYS):
             raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     for key in _object(raw.get("capabilities"), "capabilities"):
-        if key not in keys.CAPABILITIES and (meant := keys.misspelling_of(key, keys.CAPABILITIES)):
+        if key not in unknown_options.CAPABILITIES and (
+            meant := unknown_options.misspelling_of(key, unknown_options.CAPABILITIES)
+        ):
             what = f"capabilities: meshd has no capability {quoted(key)}"
             raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
@@ -207,7 +209,7 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
 
 
 def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
-    return [key for key in raw if key not in KEYS and not keys.is_extension(key)]
+    return [key for key in raw if key not in KEYS and not unknown_options.is_extension(key)]
 
 
 def quoted(value: object) -> str:

@@ -13,7 +13,7 @@ import msgspec
 
 from meshd.core.plan.source_routing import SERVERS, Way
 from meshd.system.kernel.devices.inside import KERNEL_METRICS, ContainerState, Route, Step, pack_rule
-from meshd.system.kernel.rows.rules import RTM_DELRULE
+from meshd.system.kernel.rtnetlink.rules import RTM_DELRULE
 
 PRIMARY = "eth0"
 PODMAN_PRIMARY_METRIC = 1  # preferred to podman's own networks, which use metric 100 in both families

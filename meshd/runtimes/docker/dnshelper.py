@@ -13,7 +13,7 @@
     installation    describe dockerd's data directory (starts.py)
     survey JSON     list the containers that an address request may be for
     locked IDS      list those of the containers that dockerd has locked
-    hold JSON       make containers wait for their turn when they start (turns.py)
+    hold JSON       make containers wait for their turn when they start (start_queue.py)
     stopped JSON    give the saved state of those of the containers that are stopped
     joining JSON    describe the starting container that has an endpoint (joining.py)
     member JSON     name that container

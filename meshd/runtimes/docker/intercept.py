@@ -17,8 +17,8 @@ import re
 import socket
 from collections.abc import Iterator
 
-from meshd.core.plan.claims import DOCKER_QUERY, DOCKER_QUERY_PRIORITY
 from meshd.core.plan.names import DOCKER_RESOLVER
+from meshd.core.plan.reserved_numbers import DOCKER_QUERY, DOCKER_QUERY_PRIORITY
 from meshd.system.kernel.firewall import ownedtable
 from meshd.system.kernel.netlink.netlink import Netlink
 

@@ -1,7 +1,7 @@
 """Works out which container a request for an address is for, so that the container gets its former address.
 
 Docker 29 names the container. For earlier versions, the helper unit lets containers that start together
-proceed one at a time (turns.py), and lists those that the request may be for (starts.py). If there are
+proceed one at a time (start_queue.py), and lists those that the request may be for (starts.py). If there are
 several, the request gets a fresh address, because a former address must never lead to another container.
 
 Every wait for the helper is bounded, because dockerd is blocked until the request is answered.

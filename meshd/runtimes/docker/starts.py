@@ -15,7 +15,7 @@ import trio
 
 from meshd.runtimes.docker import engine
 from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, Installation
-from meshd.runtimes.docker.turns import Turns
+from meshd.runtimes.docker.start_queue import Turns
 
 T = TypeVar("T")
 

@@ -32,10 +32,10 @@ that it masquerades differ only in their TTL (plan/clientaddress.py), so a reply
 import itertools
 
 from meshd.core.plan import barrier, marks, names
-from meshd.core.plan.claims import FROM_NODE, MASQUERADED_TTL, OWN_CALL_TTL, UPLINK_LABEL
 from meshd.core.plan.elements import PORT_BLOCK, SetSpec
+from meshd.core.plan.reserved_numbers import FROM_NODE, MASQUERADED_TTL, OWN_CALL_TTL, UPLINK_LABEL
 from meshd.features.policy.nftables.chains import DENIED_MAX, DENIED_S
-from meshd.features.policy.nftables.fragments import (
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     CLASS,
     IN,

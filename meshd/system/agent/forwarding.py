@@ -13,7 +13,7 @@ from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import Network
 from meshd.system.agent import reports
-from meshd.system.kernel.firewall.openings import Edit, Openings, named
+from meshd.system.kernel.firewall.accept_rules import Edit, Openings, named
 from meshd.system.kernel.host.transit import Transit
 
 log = structlog.get_logger("meshd.kernel")

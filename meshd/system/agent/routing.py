@@ -12,11 +12,11 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.routing import HOST_TABLES, Difference, RoutingState, Wanted, may_be_ours
-from meshd.core.plan.claims import EARLY_RULE_PRIORITIES
 from meshd.core.plan.objects import Finding
+from meshd.core.plan.reserved_numbers import EARLY_RULE_PRIORITIES
 from meshd.core.plan.routing import Entry, RouteSet, RoutingRule, TableRoute
 from meshd.errors import KernelError
-from meshd.system.kernel.rows.routing import Routing
+from meshd.system.kernel.rtnetlink.routing import Routing
 
 WHY_SURPLUS = "nothing on this host needs it"
 WHY_TAKEN = "another cluster on this host has a route in its place, which was left unchanged"

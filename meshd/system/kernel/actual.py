@@ -3,8 +3,8 @@
 meshd owns:
 
 * devices whose alias carries meshd's mark,
-* on those devices, the FDB and neighbour entries that rows.py describes, and the addresses and routes that
-  have meshd's protocol number,
+* on those devices, the FDB and neighbour entries that neighbours.py describes, and the addresses and
+  routes that have meshd's protocol number,
 * nexthops that earlier versions created,
 * its nftables tables, and its accept rules in other programs' chains.
 
@@ -17,15 +17,15 @@ from typing import TypeVar
 import msgspec
 
 from meshd.core.plan import names, recovered, tunnel
-from meshd.core.plan.claims import NAME_TABLE, ROUTE_PROTOCOL
 from meshd.core.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, Link, NeighKey, Route
+from meshd.core.plan.reserved_numbers import NAME_TABLE, ROUTE_PROTOCOL
 from meshd.model import text_ip, text_mac
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.linkdump import LinkInfo
 from meshd.system.kernel.firewall.nft import Firewall
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows, subnetroutes
+from meshd.system.kernel.rtnetlink import addresses, fdbdump, hostroutes, neighbours, nexthops, subnetroutes
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -183,7 +183,7 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 def _fdb(
     chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
-    """Add the dumped FDB entries to ``found``. Their flags tell ours from other programs' (rows.py)."""
+    """Add the dumped FDB entries to ``found``. Their flags tell ours from those of other programs."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
@@ -208,14 +208,14 @@ def _pop_if_expected(expected: dict[K, V], key: K, value: V) -> bool:
     return True
 
 
-def _fdb_is_the_kernels(row: rows.Row, own_macs: set[bytes]) -> bool:
+def _fdb_is_the_kernels(row: neighbours.Row, own_macs: set[bytes]) -> bool:
     """Return whether the kernel added an FDB entry itself, for a device's own MAC or multicast filter."""
     if row.master:
-        return bool(row.state & rows.NUD_PERMANENT) and row.mac in own_macs
+        return bool(row.state & neighbours.NUD_PERMANENT) and row.mac in own_macs
     return row.dst is None and row.nhid is None and bool(row.mac[:1] and row.mac[0] & 1)
 
 
-def _fdb_text(key: FdbKey, row: rows.Row) -> str:
+def _fdb_text(key: FdbKey, row: neighbours.Row) -> str:
     where = f"nhid {row.nhid} " if row.nhid is not None else f"dst {text_ip(row.dst)} " if row.dst else ""
     return f"{text_mac(key.mac)} dev {key.dev} {where}{key.where}"
 
@@ -225,12 +225,12 @@ def _neighbours(
 ) -> None:
     neigh = found.ours.neigh
     for family in _FAMILIES:
-        for chunk in link.dump(rows.dump_request(family)):
-            for row in rows.parse(chunk, devices):
+        for chunk in link.dump(neighbours.dump_request(family)):
+            for row in neighbours.parse(chunk, devices):
                 device = devices[row.ifindex]
                 ip = row.dst or b""
-                lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT)
-                mac = rows.neigh_mac(row) if device.kind == "bridge" else None
+                lasting = row.state & (neighbours.NUD_NOARP | neighbours.NUD_PERMANENT)
+                mac = neighbours.neigh_mac(row) if device.kind == "bridge" else None
                 if mac is not None:
                     key, expected = NeighKey(device.name, ip), expected_on.get(device.name)
                     if expected is None or not _pop_if_expected(expected.neigh, key, mac):

@@ -46,8 +46,8 @@ from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.firewall.nft import Firewall
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.rows import addresses, bulk, rows
-from meshd.system.kernel.rows.messages import MESSAGES, Index, RunPacker
+from meshd.system.kernel.rtnetlink import addresses, bulk, neighbours
+from meshd.system.kernel.rtnetlink.messages import MESSAGES, Index, RunPacker
 
 RUN_ROWS = 200
 """The number of FDB or neighbour entries that a bulk write puts in one netlink datagram.
@@ -291,15 +291,15 @@ class Applier:
         """
         messages: list[bytes] = []
         owner: list[int] = []
-        asked = [message for op in ops for message in rows.get_fdb(index[op.key.dev], [op.key.mac])]
+        asked = [message for op in ops for message in neighbours.get_fdb(index[op.key.dev], [op.key.mac])]
         for i, (op, answer) in enumerate(zip(ops, self._netlink.get(asked), strict=True)):
-            row = next(rows.parse(answer), None) if isinstance(answer, bytes) else None
-            alike = row is not None and row.flags & rows.NTF_EXT_LEARNED
+            row = next(neighbours.parse(answer), None) if isinstance(answer, bytes) else None
+            alike = row is not None and row.flags & neighbours.NTF_EXT_LEARNED
             if row is None or not alike or (row.nhid is None) != (op.value.nhid is None):
-                messages += rows.del_fdb([op.key], index)
+                messages += neighbours.del_fdb([op.key], index)
                 owner.append(i)
                 self._own_events.expect_entry(("self", False, index[op.key.dev], op.key.mac, None))
-            messages += rows.put_fdb([(op.key, op.value)], index, replace=True)
+            messages += neighbours.put_fdb([(op.key, op.value)], index, replace=True)
             owner.append(i)
         answers = zip(owner, self._netlink.transact(messages), strict=True)
         refused = {i: error for i, error in answers if error is not None and error.errno != errno.ENOENT}

@@ -30,11 +30,11 @@ from meshd.system.kernel.devices.lan import Lan
 from meshd.system.kernel.devices.links import Links, PeerSpec
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
 from meshd.system.kernel.firewall import nfttool, secondpass
+from meshd.system.kernel.firewall.accept_rules import Openings
 from meshd.system.kernel.firewall.barrier import Barrier
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.firewall.nameserver import NameServerAccess
 from meshd.system.kernel.firewall.nft import Firewall, ForeignPort
-from meshd.system.kernel.firewall.openings import Openings
 from meshd.system.kernel.firewall.packetwatch import PacketWatch
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
@@ -43,10 +43,10 @@ from meshd.system.kernel.host.underlay import HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from meshd.system.kernel.netlink.watch import Watch
-from meshd.system.kernel.rows import addresses, subnetroutes
-from meshd.system.kernel.rows.prefetch import Prefetch
-from meshd.system.kernel.rows.routing import Routing
-from meshd.system.kernel.rows.tunnelroutes import TunnelRoutes
+from meshd.system.kernel.rtnetlink import addresses, subnetroutes
+from meshd.system.kernel.rtnetlink.prefetch import Prefetch
+from meshd.system.kernel.rtnetlink.routing import Routing
+from meshd.system.kernel.rtnetlink.tunnelroutes import TunnelRoutes
 from meshd.system.kernel.wireguard.tunnel import Wireguard
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class Namespace:
         """Start reading the FDB on another thread, for the next call of ``dump``.
 
         Subscribe to kernel events (``watch``) first, so that no change is missed. ``by_mac`` names VXLAN
-        devices whose entries are looked up one MAC at a time instead of being dumped (rows/bymac.py).
+        devices whose entries are looked up one MAC at a time instead of being dumped (rtnetlink/bymac.py).
         """
         self._prefetch = Prefetch(by_mac)
 

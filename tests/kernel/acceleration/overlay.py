@@ -15,8 +15,8 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.claims import SAMPLED_PRIORITY
 from meshd.core.plan.desired import desired
+from meshd.core.plan.reserved_numbers import SAMPLED_PRIORITY
 from meshd.core.plan.view import View
 from meshd.features.acceleration import filters, loader
 from meshd.features.acceleration.libbpf import Unsupported

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshd.core.plan import barrier
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE
+from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, libbpf, loader
 from meshd.features.acceleration.filters import Seen

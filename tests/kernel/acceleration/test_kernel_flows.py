@@ -9,7 +9,7 @@ from socket import SOCK_DGRAM, SOCK_STREAM
 import pytest
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import VXLAN_SOURCE_PORTS
+from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.features.acceleration import underlay
 from meshd.features.acceleration.maps import Address, Underlay
 from meshd.features.policy.nftables.tracking import BRIEF_S

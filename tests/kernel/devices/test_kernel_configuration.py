@@ -149,7 +149,7 @@ PASSED_OVER = {
 def test_what_a_kernel_tells_unasked_is_passed_over(thing):
     assert configuration.read(Saying(thing), 5) == []
     if thing.kind == NEWNEIGH:
-        assert configuration.neighbours(Saying(thing), 5) == []
+        assert configuration.learned_neighbours(Saying(thing), 5) == []
 
 
 def test_a_route_is_read_without_flags_that_only_the_kernel_may_set_and_with_a_second_at_least():
@@ -168,7 +168,7 @@ def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may
     found = (
         configuration.read(neighbour, 5)
         + configuration.read(nexthop, 5)
-        + configuration.neighbours(learnt, 5)
+        + configuration.learned_neighbours(learnt, 5)
     )
     assert [thing.head for thing in found] == [(2, 0, 0x80, 0x90, 1), (2, 0, 4, 0, 4), (2, 0, 0x04, 0x80, 1)]
 
@@ -299,7 +299,9 @@ def test_learnt_neighbours_are_stale_on_another_device(here):
     states = ("reachable", "stale", "permanent", "noarp")
     rows = (f"neigh add 10.1.0.{n} {MAC} dev eth0 nud {state}" for n, state in enumerate(states, 1))
     give(here, *rows, f"neigh add fd01::1 {MAC} dev eth0 nud stale router")
-    assert not any(here.link.transact(configuration.put(configuration.neighbours(here.link, 5), ETH0, ETH1)))
+    assert not any(
+        here.link.transact(configuration.put(configuration.learned_neighbours(here.link, 5), ETH0, ETH1))
+    )
     assert sorted(here.ip("neigh show dev eth1")) == [
         f"10.1.0.1 {MAC} STALE",
         f"10.1.0.2 {MAC} STALE",
@@ -309,7 +311,7 @@ def test_learnt_neighbours_are_stale_on_another_device(here):
         state: Saying(ConfigItem(NEWNEIGH, (2, 5, state, 0, 1), NEIGHBOUR))
         for state in (0x01, 0x08, 0x10, 0x20)
     }
-    assert [state for state in told if configuration.neighbours(told[state], 5)] == [0x08, 0x10]
+    assert [state for state in told if configuration.learned_neighbours(told[state], 5)] == [0x08, 0x10]
 
 
 def test_an_ipv6_address_works_on_the_device_that_has_its_local_route(here):

@@ -12,7 +12,7 @@ from meshd.model import Endpoint, Network, Subnet
 from meshd.system.kernel.devices import inside, linkdump, shaping
 from meshd.system.kernel.devices.inside import ContainerState, Default, Route
 from meshd.system.kernel.netlink import frames
-from meshd.system.kernel.rows import addresses, hostroutes
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
 from tests.kernel.inplace import NEWLINK, kind_of, nic
 from tests.kernel.layout import ip
 

@@ -15,7 +15,7 @@ from meshd.core.plan.objects import Addr, Dump, Kernel, Link, Route, container_d
 from meshd.errors import KernelError, Unavailable
 from meshd.system.kernel.devices.lan import ContainerDevice
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
 
@@ -353,7 +353,7 @@ def test_a_refused_device_leaves_nothing(host):
 
 def test_states_that_count_as_answered_are_those_that_follow_an_answer():
     incomplete, failed = 0x01, 0x20
-    assert not rows.NUD_ANSWERED & (incomplete | failed)
+    assert not neighbours.NUD_ANSWERED & (incomplete | failed)
 
 
 # --- the host's own device ---------------------------------------------------------------------------------------

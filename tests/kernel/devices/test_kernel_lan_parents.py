@@ -11,7 +11,7 @@ from meshd.system.kernel.devices import lanlinks
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.lan import ContainerDevice, Lan
 from meshd.system.kernel.devices.linkwrite import NO_LINK_LOCAL
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 

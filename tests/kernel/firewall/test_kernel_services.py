@@ -18,9 +18,9 @@ from meshctl.lab.host import wait_for
 from meshd.core.plan import desired, names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.stale_flows import FlowChanges
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.objects import Kernel, Link
-from meshd.core.plan.served import Served
+from meshd.core.plan.reserved_numbers import NAME_TABLE
+from meshd.core.plan.service_devices import Served
 from meshd.core.plan.view import View
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.pathcheck import limit_of

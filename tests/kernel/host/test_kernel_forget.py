@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.objects import Route
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.tunnel import LOCAL_TABLE
 from meshd.model import ID_BYTES
 from meshd.system.kernel.namespace import Namespace

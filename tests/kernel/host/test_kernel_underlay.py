@@ -11,7 +11,7 @@ from meshd.model import Address
 from meshd.system.kernel.host.underlay import read_underlay, source_towards
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 from tests.kernel.inplace import nic
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import ALIAS, MARK, ip

@@ -11,7 +11,7 @@ from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 from tests.kernel.iproute2 import ip_batch
 
 
@@ -21,7 +21,7 @@ def key(n, device="vx0"):
 
 def puts(numbers, index, target=None):
     target = target or FdbTarget(dst=bytes((192, 0, 2, 9)))
-    return rows.put_fdb([(key(n), target) for n in numbers], index)
+    return neighbours.put_fdb([(key(n), target) for n in numbers], index)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_each_error_goes_to_the_request_that_caused_it_and_the_others_are_done(l
 def test_an_error_says_it_in_the_kernels_words(link, index, vxlan_bridge):
     assert link.transact(puts([1], index)) == [None]
     ip_batch(vxlan_bridge, "nexthop add id 77 via 192.0.2.2 fdb", "nexthop add id 78 group 77 fdb")
-    (error,) = link.transact(rows.put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
+    (error,) = link.transact(neighbours.put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
     assert error.errno == errno.EOPNOTSUPP
     assert error.words == "Cannot replace an existing non nexthop fdb with a nexthop"
 
@@ -84,12 +84,17 @@ def test_a_request_that_the_kernel_only_acknowledges_has_no_answer(link, index):
 
 
 def fdb_macs(chunks):
-    return [row.mac for chunk in chunks for row in rows.parse(chunk) if row.flags & rows.NTF_EXT_LEARNED]
+    return [
+        row.mac
+        for chunk in chunks
+        for row in neighbours.parse(chunk)
+        if row.flags & neighbours.NTF_EXT_LEARNED
+    ]
 
 
 def test_a_dump_of_many_buffers_has_every_row_once(link, index):
     link.transact(puts(range(3000), index))
-    chunks = link.dump(rows.dump_request(rows.AF_BRIDGE))
+    chunks = link.dump(neighbours.dump_request(neighbours.AF_BRIDGE))
     assert len(chunks) > 1
     assert sorted(fdb_macs(chunks)) == [key(n).mac for n in range(3000)]
 
@@ -97,7 +102,7 @@ def test_a_dump_of_many_buffers_has_every_row_once(link, index):
 def test_a_dump_that_does_not_fit_the_buffer_is_read_again_with_a_larger_one(link, index):
     link.transact(puts(range(200), index))
     link._buffer = bytearray(512)
-    assert len(fdb_macs(link.dump(rows.dump_request(rows.AF_BRIDGE)))) == 200
+    assert len(fdb_macs(link.dump(neighbours.dump_request(neighbours.AF_BRIDGE)))) == 200
 
 
 class Interrupted(netlink.Netlink):
@@ -131,7 +136,7 @@ def test_a_dump_that_is_interrupted_each_time_is_an_error(vxlan_bridge):
     link = vxlan_bridge.call(Interrupted)
     link.times = 99
     with pytest.raises(KernelError, match="interrupted"):
-        link.dump(rows.dump_request(rows.AF_BRIDGE))
+        link.dump(neighbours.dump_request(neighbours.AF_BRIDGE))
     link.close()
 
 
@@ -146,7 +151,7 @@ def test_lost_acknowledgements_count_as_failures_and_the_socket_goes_on(link, in
 
 
 def test_the_kernels_dump_errors_are_errors_in_its_words(link):
-    request = bytearray(rows.dump_request(rows.AF_BRIDGE))
+    request = bytearray(neighbours.dump_request(neighbours.AF_BRIDGE))
     request[frames.HEADER_BYTES + 8] = 1  # a state, which a dump cannot be filtered by
     with pytest.raises(KernelError, match="Invalid values in header") as caught:
         link.dump(bytes(request))

@@ -25,15 +25,15 @@ from meshd.core.plan.changes.ops import (
     PutRoute,
     SetFirewall,
 )
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE, ROUTE_PROTOCOL
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
+from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE, ROUTE_PROTOCOL
 from meshd.model import text_ip
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from meshd.system.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
@@ -282,10 +282,10 @@ def test_neighbours_that_the_kernel_learns_or_gives_up_of_itself_are_not_told(ho
         def ask():
             host.run("bash", "-c", "echo > /dev/udp/10.77.0.9/9")
             while not heard or heard[-1].dst != ip("10.77.0.9"):
-                heard.extend(rows.parse(sock.recv(1 << 16)))
+                heard.extend(neighbours.parse(sock.recv(1 << 16)))
 
         found = observe(host, ask)
-    assert heard[-1].kind == rows.RTM_NEWNEIGH
+    assert heard[-1].kind == neighbours.RTM_NEWNEIGH
     assert [event for event in found if event.what == "neighbour"] == []
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.core.plan.claims import MASQUERADED_TTL
+from meshd.core.plan.reserved_numbers import MASQUERADED_TTL
 from tests.support.policy_bridge import HOST, flow
 
 CLIENT_PORT = 5000

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from meshd.core.plan.claims import HEALTH_CHECK_PRIORITY
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
 from meshd.features.policy.model.records import Policies
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, id_of, port
 from tests.support.policy_bridge import (

@@ -13,8 +13,8 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.core.plan import names
-from meshd.core.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
-from meshd.core.plan.served import SERVICES_MAC
+from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
+from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.enforce import connections
 from meshd.features.policy.nftables import trackingonly
 from meshd.features.policy.nftables.reusedports import LINGER_S

@@ -18,7 +18,7 @@ from meshd.core.plan.tunnel import (
     TunnelState,
 )
 from meshd.errors import KernelError
-from meshd.system.kernel.rows.rules import RTM_GETRULE
+from meshd.system.kernel.rtnetlink.rules import RTM_GETRULE
 from meshd.system.kernel.wireguard import tunnel
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, MARK, ip

@@ -8,7 +8,7 @@ import pytest
 
 from meshctl.lab import daemon, wires
 from meshctl.lab.host import wait_for
-from meshd.core.swim.own import NEWCOMER_S
+from meshd.core.swim.local_member import NEWCOMER_S
 from tests.lab.labtools import lose_state, put_back, reinstall
 from tests.support.advice import ends, flows, printed, reattach, run
 

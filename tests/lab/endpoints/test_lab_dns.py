@@ -16,8 +16,8 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import Manager
 from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.netns import inside
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.model import Address
 from meshd.system.agent.sockets import bind
 from tests.lab.labtools import Attach, Attached, NewNetwork

@@ -14,8 +14,8 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, monitored
 from tests.support.lab_services import PUBLISHED, Site, set_br_netfilter

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE
+from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE
 from tests.support import kernelstate
 from tests.support.acceleration import accelerate
 from tests.support.advice import NOTICED_S

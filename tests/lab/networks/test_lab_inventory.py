@@ -2,7 +2,7 @@
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.core.plan import claims
+from meshd.core.plan import reserved_numbers
 from meshd.core.plan.inventory import Space
 from tests.lab import podtools
 from tests.support.acceleration import accelerate
@@ -32,12 +32,12 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
     podtools.add_pod(lab2, host, new_network("--kubernetes", name="pods"), 1)
     host.json("policy", "isolate", "pods")
     expected = [
-        (Space.ROUTING_TABLE, claims.RETURN_TABLES),
-        (Space.ROUTING_TABLE, claims.ACCESS_TABLES),
-        (Space.ROUTING_TABLE, [claims.NAME_TABLE]),
-        (Space.TC_PREFERENCE, [claims.BARRIER_PREFERENCE]),
-        (Space.TC_PREFERENCE, [claims.ACCELERATION_PREFERENCE]),
-        (Space.METRIC, [claims.FALLBACK_METRIC]),
+        (Space.ROUTING_TABLE, reserved_numbers.RETURN_TABLES),
+        (Space.ROUTING_TABLE, reserved_numbers.ACCESS_TABLES),
+        (Space.ROUTING_TABLE, [reserved_numbers.NAME_TABLE]),
+        (Space.TC_PREFERENCE, [reserved_numbers.BARRIER_PREFERENCE]),
+        (Space.TC_PREFERENCE, [reserved_numbers.ACCELERATION_PREFERENCE]),
+        (Space.METRIC, [reserved_numbers.FALLBACK_METRIC]),
     ]
 
     def all_in_use():

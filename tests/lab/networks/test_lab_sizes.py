@@ -16,7 +16,7 @@ from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from meshd.core.plan.claims import FIRST_TUNNEL_TABLE, LIMIT_METRIC
+from meshd.core.plan.reserved_numbers import FIRST_TUNNEL_TABLE, LIMIT_METRIC
 from tests.ethtool import ETHTOOL_SGSO, ETHTOOL_STSO
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, switch

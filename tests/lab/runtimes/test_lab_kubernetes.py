@@ -12,8 +12,8 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.core.plan.claims import NAME_TABLE
 from meshd.core.plan.names import NAME_SERVERS
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.system.agent.housekeeping import REST_AT_MOST_S
 from meshd.system.kernel.host import brnetfilter
 from tests.lab import dnssite

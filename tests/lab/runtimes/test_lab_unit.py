@@ -1,5 +1,5 @@
 """A daemon under a service manager, which the test imitates: sockets that are passed, what is told to it. The units
-themselves are read in tests/unit/test_house_files.py."""
+themselves are read in tests/unit/test_packaging.py."""
 
 import os
 import signal

@@ -11,7 +11,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.core.plan import marks
-from meshd.core.plan.claims import OWN_CALL_TTL
+from meshd.core.plan.reserved_numbers import OWN_CALL_TTL
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Set
 from typing import Any
 
 from meshd.core.plan import objects
-from meshd.core.plan.changes import kernels, ops
-from meshd.core.plan.objects import Kernel
-from meshd.core.plan.part import (
+from meshd.core.plan.changes import ops, set_operations
+from meshd.core.plan.network_state import (
     Part,
 )
+from meshd.core.plan.objects import Kernel
 
 
 class ActualState:
@@ -30,13 +30,13 @@ class ActualState:
             read.fdb, found.fdb = found.fdb, have.fdb.copy()
         if found.neigh == have.neigh:
             read.neigh, found.neigh = found.neigh, have.neigh.copy()
-        kernels.clear_gradually(read)
+        set_operations.clear_gradually(read)
 
     def replace(self, found: Kernel, wanted: Kernel) -> Kernel:
         """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
         before, self.kernel = self.kernel, found
         self._fdb_by_port = _fdb_by_port(found)
-        self.unwanted = kernels.difference(found, wanted)
+        self.unwanted = set_operations.difference(found, wanted)
         return before
 
     def share_entries(self, wanted: Kernel) -> None:
@@ -52,7 +52,7 @@ class ActualState:
             read.fdb, have.fdb = have.fdb, wanted.fdb
         if not self.unwanted.neigh:
             read.neigh, have.neigh = have.neigh, wanted.neigh
-        kernels.clear_gradually(read)
+        set_operations.clear_gradually(read)
 
     def record_entries(self, kind: type, written: Iterable[Any]) -> None:
         """Record written FDB or neighbour entries, whose ops all have the type ``kind``."""
@@ -70,16 +70,16 @@ class ActualState:
         if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
             self.record_entries(type(op), [op])
             return
-        kernels.apply_op(self.kernel, op)
+        set_operations.apply_op(self.kernel, op)
         if isinstance(op, ops.PutRows):
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.RenameLink):
-            kernels.rename(self.unwanted, {op.old: op.new})
+            set_operations.rename(self.unwanted, {op.old: op.new})
             for part in parts:
-                kernels.subtract(self.unwanted, part.kernel)
+                set_operations.subtract(self.unwanted, part.kernel)
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.Delete):
-            kernels.apply_op(self.unwanted, op)
+            set_operations.apply_op(self.unwanted, op)
         elif isinstance(op, ops.SetFirewall):
             self.unwanted.firewall, self.unwanted.elements = "", {}
 
@@ -91,8 +91,8 @@ class ActualState:
         """
         links = [self.kernel.links[name] for name in gone if name in self.kernel.links]
         if any(link.kind not in objects.ATTACHED_KINDS for link in links):
-            kernels.drop_devices(self.kernel, gone)
-            kernels.drop_devices(self.unwanted, gone)
+            set_operations.drop_devices(self.kernel, gone)
+            set_operations.drop_devices(self.unwanted, gone)
             self._fdb_by_port = _fdb_by_port(self.kernel)
             return
         # Containers' veths have no addresses or routes on the host; only --host-access devices do.

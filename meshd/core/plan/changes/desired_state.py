@@ -6,10 +6,9 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.core.plan import desired, elements, firewall, names, objects
-from meshd.core.plan.changes import kernels
+from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
-from meshd.core.plan.objects import Kernel
-from meshd.core.plan.part import (
+from meshd.core.plan.network_state import (
     Part,
     add_local,
     add_remote,
@@ -20,6 +19,7 @@ from meshd.core.plan.part import (
     remove_remote,
     remove_service,
 )
+from meshd.core.plan.objects import Kernel
 from meshd.core.plan.view import View
 from meshd.core.state.networks.lan import is_routed
 from meshd.model import Endpoint, EndpointId, HostFacts, HostId, NetworkId
@@ -56,7 +56,7 @@ class DesiredState:
         wanted = desired.merged(view, self.parts)
         self._firewall = wanted.firewall
         self._members = desired.member_elements(view) if wanted.firewall else {}
-        self.removed = kernels.intersection(self.removed, found)
+        self.removed = set_operations.intersection(self.removed, found)
         return wanted
 
     def update(
@@ -78,17 +78,17 @@ class DesiredState:
             view = view.whole()
             for network_id, members in desired.members_of_each(view, delta.networks).items():
                 if network_id in self.parts:
-                    kernels.join(delta.previous, self.parts[network_id].kernel)
+                    set_operations.join(delta.previous, self.parts[network_id].kernel)
                 part = desired.network_part(view, network_id, members)
                 self._replace(view, network_id, part, have)
-                kernels.join(delta.wanted, part.kernel)
+                set_operations.join(delta.wanted, part.kernel)
         self._note_omitted(delta.networks | endpoints.keys())
         return view, delta
 
     def to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
         """Return the desired objects that an update affects, and their counterparts in the kernel."""
-        wanted, actual = delta.wanted, kernels.intersection(have, delta.previous)
-        kernels.join(actual, kernels.intersection(have, wanted))
+        wanted, actual = delta.wanted, set_operations.intersection(have, delta.previous)
+        set_operations.join(actual, set_operations.intersection(have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self.parts.values())
             if not elements.device(element) and any(element in each for each in others):
@@ -132,22 +132,24 @@ class DesiredState:
             if has_conflict(part, id_, endpoint):
                 return False
             if id_ in part.services or id_ in view.services:
-                kernels.join(delta.previous, remove_service(part, id_))
+                set_operations.join(delta.previous, remove_service(part, id_))
                 if id_ in view.services:
-                    kernels.join(rows, add_service(part, view.networks[network_id], id_, view.services[id_]))
+                    set_operations.join(
+                        rows, add_service(part, view.networks[network_id], id_, view.services[id_])
+                    )
                 continue
             here = endpoint is not None and endpoint.host == view.me
             if here or id_ in part.local:
                 local[id_] = endpoint if here else None
-            kernels.join(delta.previous, remove_remote(part, id_))
+            set_operations.join(delta.previous, remove_remote(part, id_))
             if endpoint is not None and not here:
                 add_remote(part, view, id_, endpoint)
-                kernels.join(rows, remote_rows(part, id_))
+                set_operations.join(rows, remote_rows(part, id_))
         if local and (
             have.firewall != self._firewall or not self._change_local(view, part, local, rows, delta.previous)
         ):
             return False
-        kernels.join(delta.wanted, rows)
+        set_operations.join(delta.wanted, rows)
         return True
 
     def _change_local(
@@ -169,29 +171,29 @@ class DesiredState:
         network, before, after = view.networks[part.id], Kernel(), Kernel()
         was = bool(part.host_access), bool(part.publishing)
         for id_, endpoint in endpoints.items():
-            kernels.join(before, part.local_objects.pop(id_, Kernel()))
+            set_operations.join(before, part.local_objects.pop(id_, Kernel()))
             if id_ in part.local:
                 remove_local(part, id_)
             if endpoint is not None:
                 if has_conflict(part, id_, endpoint):
                     return False  # another endpoint in this batch has the same MAC or address
                 add_local(part, id_, endpoint)
-                kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
+                set_operations.join(after, desired.add_end(part, view, id_, endpoint, network))
         now, host = (bool(part.host_access), bool(part.publishing)), names.host(part.id)
         if now != was:
-            kernels.join(before, part.devices)
+            set_operations.join(before, part.devices)
             part.devices = desired.devices(view, part, network)
-            kernels.join(after, part.devices)
+            set_operations.join(after, part.devices)
             if host in part.kernel.links:
                 return False
         if host in before.links or host in after.links:
             return False
-        kernels.subtract(part.kernel, before)
-        kernels.join(part.kernel, after)
-        kernels.join(self.removed, _locally_removed(before, after))
-        kernels.subtract(self.removed, after)
-        kernels.join(previous, before)
-        kernels.join(wanted, after)
+        set_operations.subtract(part.kernel, before)
+        set_operations.join(part.kernel, after)
+        set_operations.join(self.removed, _locally_removed(before, after))
+        set_operations.subtract(self.removed, after)
+        set_operations.join(previous, before)
+        set_operations.join(wanted, after)
         return True
 
     def _replace(self, view: View, network_id: NetworkId, part: Part, found: Kernel) -> None:
@@ -203,9 +205,9 @@ class DesiredState:
             self.parts[network_id] = part
         # If the network's record has only just arrived, its attachments may follow, so delete nothing yet.
         if not (before.unknown and network_id in view.networks):
-            kernels.join(self.removed, _locally_removed(before.kernel, part.kernel))
-        kernels.subtract(self.removed, part.kernel)
-        kernels.clear_gradually(before.kernel)
+            set_operations.join(self.removed, _locally_removed(before.kernel, part.kernel))
+        set_operations.subtract(self.removed, part.kernel)
+        set_operations.clear_gradually(before.kernel)
 
     def _add_firewall(self, view: View, have: Kernel, wanted: Kernel, actual: Kernel) -> None:
         """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
@@ -248,7 +250,7 @@ def keep_existing(part: Part, found: Kernel, mark: str) -> None:
     If the kernel has lost the network's nftables set elements, the elements for its endpoints are restored,
     and the network is isolated like an internal one.
     """
-    guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
+    guards, part.kernel = part.kernel.elements, set_operations.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
     if part.kernel.elements:
         guards = {element: data for element, data in guards.items() if element in found.elements}
@@ -268,7 +270,7 @@ def _locally_removed(before: Kernel, after: Kernel) -> Kernel:
     """
     if not after.links:
         return msgspec.structs.replace(before, firewall="")
-    gone = kernels.difference(msgspec.structs.replace(before, fdb={}, neigh={}), after)
+    gone = set_operations.difference(msgspec.structs.replace(before, fdb={}, neigh={}), after)
     return Kernel(
         routes=gone.routes,
         addrs={addr: None for addr in gone.addrs if addr.dev.startswith(names.SHIM)},

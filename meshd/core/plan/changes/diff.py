@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.changes import kernels, kinds, ops
+from meshd.core.plan.changes import kinds, ops, set_operations
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
 from meshd.core.plan.changes.ops import Op
 from meshd.core.plan.changes.rowevents import recreate_ops
@@ -49,7 +49,7 @@ def diff(
     renamed = renames(desired, actual)
     if renamed:
         actual = msgspec.structs.replace(actual)
-        kernels.rename(actual, renamed)
+        set_operations.rename(actual, renamed)
     loss = _DroppedEntries(desired, actual)
     todo: list[Op] = [*_firewall(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
@@ -61,7 +61,7 @@ def diff(
     if deletions:
         todo += _deletions(desired, actual, _without_lan_bridges(actual, gone), loss)
     elif gone is not None:
-        todo += _deletions(desired, actual, kernels.intersection(actual, gone), loss)
+        todo += _deletions(desired, actual, set_operations.intersection(actual, gone), loss)
     return todo
 
 

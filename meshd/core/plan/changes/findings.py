@@ -6,7 +6,7 @@ import msgspec
 
 from meshd import shell
 from meshd.core.plan import names
-from meshd.core.plan.changes import kernels, kinds
+from meshd.core.plan.changes import kinds, set_operations
 from meshd.core.plan.changes.devices import describe_differences, describe_mismatch
 from meshd.core.plan.changes.diff import renames
 from meshd.core.plan.changes.kinds import Kind, Named
@@ -36,7 +36,7 @@ def findings(
     actual, refused = msgspec.structs.replace(dump.ours), refused or {}
     renamed = renames(desired, actual)
     if renamed:
-        kernels.rename(actual, renamed)
+        set_operations.rename(actual, renamed)
     misnamed = [(kinds.LINK.named(new), f"is named {old}") for old, new in renamed.items()]
 
     def finding(named: Named, why: str) -> Finding:

@@ -15,7 +15,7 @@ import itertools
 from collections.abc import Iterable, Mapping, Sequence, Set
 
 from meshd.core.plan import desired, names, objects
-from meshd.core.plan.changes import kernels, kinds, ops, rowevents
+from meshd.core.plan.changes import kinds, ops, rowevents, set_operations
 from meshd.core.plan.changes.actual_state import ActualState
 from meshd.core.plan.changes.desired_state import DesiredState, keep_existing
 from meshd.core.plan.changes.diff import diff
@@ -24,10 +24,10 @@ from meshd.core.plan.changes.flapping import FlapDetector
 from meshd.core.plan.changes.local_devices import LocalDevices
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.core.plan.host.orphans import orphans
-from meshd.core.plan.objects import Kernel
-from meshd.core.plan.part import (
+from meshd.core.plan.network_state import (
     Part,
 )
+from meshd.core.plan.objects import Kernel
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import Attachment, EndpointId, NetworkId
@@ -73,7 +73,7 @@ class KernelCache:
         whole = self.desired.recompute(view, found)
         before = self._actual.replace(found, whole)
         self.local.compare(view, whole, found, devices or {}, now)
-        self.deletions_withheld = not deletions and kernels.size(self._actual.unwanted) > 0
+        self.deletions_withheld = not deletions and set_operations.size(self._actual.unwanted) > 0
         todo = diff(whole, found, deletions=deletions, gone=self.desired.removed)
         held = self.flapping.postponed(todo, found, now)
         self.failed = {op: _flapping(wait) for op, wait in held.items()}
@@ -84,7 +84,7 @@ class KernelCache:
             owed = set(diff(whole, before, deletions=True))
             repairs = [op for op in todo if op not in owed]
         self.flapping.note(repairs, found, now)
-        kernels.clear_gradually(before)
+        set_operations.clear_gradually(before)
         if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
             self._actual.share_entries(whole)
         return todo, repairs
@@ -169,10 +169,10 @@ class KernelCache:
         view, delta = self.desired.update(view, whole, endpoints, have)
         self._presume_attached(view, delta.wanted)
         wanted, actual = self.desired.to_compare(view, delta, have)
-        unwanted = kernels.difference(actual, wanted)
-        kernels.subtract(self._actual.unwanted, wanted)
-        kernels.join(self._actual.unwanted, unwanted)
-        self.deletions_withheld |= not deletions and kernels.size(unwanted) > 0
+        unwanted = set_operations.difference(actual, wanted)
+        set_operations.subtract(self._actual.unwanted, wanted)
+        set_operations.join(self._actual.unwanted, unwanted)
+        self.deletions_withheld |= not deletions and set_operations.size(unwanted) > 0
         todo = diff(wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed)
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
@@ -268,13 +268,13 @@ class KernelCache:
         ]
         result["missing"] += [finding for part in parts.values() for finding in part.omitted.values()]
         for kernel in (dump.ours, *(part.kernel for part in parts.values())):
-            kernels.clear_gradually(kernel)
+            set_operations.clear_gradually(kernel)
         return result
 
     def counts(self) -> dict[str, int]:
         """Return how many objects are ``missing`` and ``stale``, as far as is known without a dump."""
         missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.vanished)
-        return {"missing": missing, "stale": kernels.size(self._actual.unwanted)}
+        return {"missing": missing, "stale": set_operations.size(self._actual.unwanted)}
 
 
 def _flapping(wait: float) -> KernelError:

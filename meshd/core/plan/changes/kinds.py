@@ -1,7 +1,7 @@
 """The kinds of kernel objects: where a Kernel stores each, how it is displayed, and which device it is on.
 
 To add a kind, start here. It also needs ops (ops.py), a place in the order (diff.py) and netlink messages
-(kernel/rows/messages.py). Display names follow ip(8), bridge(8) and nft(8).
+(kernel/rtnetlink/messages.py). Display names follow ip(8), bridge(8) and nft(8).
 """
 
 from collections.abc import Callable

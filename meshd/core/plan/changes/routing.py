@@ -5,7 +5,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import EARLY_RULE_PRIORITIES, LIMIT_METRIC, ROUTE_PROTOCOL, RULE_PRIORITY
+from meshd.core.plan.reserved_numbers import (
+    EARLY_RULE_PRIORITIES,
+    LIMIT_METRIC,
+    ROUTE_PROTOCOL,
+    RULE_PRIORITY,
+)
 from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, RouteSet, RoutingRule, TableRoute
 
 Wanted = Mapping[RouteSet, Set[Entry]]

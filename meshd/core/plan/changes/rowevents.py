@@ -5,8 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd.core.plan.changes.ops import DelFdb, DelNeigh, PutFdb, PutNeigh
+from meshd.core.plan.network_state import Part
 from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
-from meshd.core.plan.part import Part
 
 RowKey = FdbKey | NeighKey
 

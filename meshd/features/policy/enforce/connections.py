@@ -19,13 +19,13 @@ import msgspec
 import structlog
 
 from meshd.core.plan import elements, names
-from meshd.core.plan.claims import CONNECTION_LOG_GROUP
 from meshd.core.plan.elements import PREFIX, Element, Elements, Usage, Value
+from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP
 from meshd.errors import KernelError
 from meshd.features.policy.nftables.chains import SETS
-from meshd.features.policy.nftables.fragments import FAMILY, IN
 from meshd.features.policy.nftables.reusedports import is_lingering
 from meshd.features.policy.nftables.tables import port_of
+from meshd.features.policy.nftables.templates import FAMILY, IN
 from meshd.features.policy.nftables.tracking import LASTING
 from meshd.system.kernel import failures, interfaces
 from meshd.system.kernel.firewall import nflog, nftelements

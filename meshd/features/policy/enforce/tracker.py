@@ -13,10 +13,10 @@ from meshd.errors import KernelError
 from meshd.features.policy.enforce import connections
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.nftables.chains import SETS
-from meshd.features.policy.nftables.fragments import OUT
 from meshd.features.policy.nftables.portroles import ROLE_SETS
 from meshd.features.policy.nftables.reusedports import is_lingering
 from meshd.features.policy.nftables.tables import PolicyTables, port_of
+from meshd.features.policy.nftables.templates import OUT
 from meshd.features.policy.nftables.tracking import HALF_CLOSED, HALF_CLOSED_S, IDLE_S, LASTING, LASTING_MAX
 from meshd.system.agent import wakeups
 from meshd.system.agent.reconcile import Reconciler

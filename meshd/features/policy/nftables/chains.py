@@ -1,7 +1,7 @@
 """The constant rules of the nftables tables ``meshd_policy`` (docs/internals/dataplane.md).
 
 Packets are judged at the isolated endpoint's own bridge port. tracking.py finds out who opened a packet's
-connection, and the chains here ask whether the policy allows that connection now. fragments.py defines the
+connection, and the chains here ask whether the policy allows that connection now. templates.py defines the
 terms. Each paragraph below begins with the names of the chains that it describes, without their prefix
 ``m_``.
 
@@ -41,11 +41,11 @@ broadcast addresses are looked up only here, so that they cost other packets not
 from string import Template
 
 from meshd.core.plan import barrier, marks, names
-from meshd.core.plan.claims import ACCEPTED_OUT, DEFERRED, REFUSED
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.served import SERVICES_MAC
+from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, DEFERRED, REFUSED
+from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.nftables import kubeproxy, masqueraded, portroles, refusal, tracking
-from meshd.features.policy.nftables.fragments import (
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     CLASS,

@@ -10,11 +10,11 @@ if their text differed, and lose the connections that open meanwhile. They apply
 have an ``element``, which that release deletes.
 """
 
-from meshd.core.plan.claims import MASQUERADED_TTL
 from meshd.core.plan.elements import Element
+from meshd.core.plan.reserved_numbers import MASQUERADED_TTL
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.nftables.chains import ALL_PEERS, ASK_BY_ADDRESS, EXACT_REPLIES, PORTED
-from meshd.features.policy.nftables.fragments import (
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     FAMILY,
     IN,

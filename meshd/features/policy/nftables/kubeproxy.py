@@ -22,7 +22,8 @@ them apart, and judges them as an unknown outside address. Another TTL stands fo
 from collections.abc import Mapping
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import (
+from meshd.core.plan.elements import LEARNED_SIZE, SetSpec, for_ip
+from meshd.core.plan.reserved_numbers import (
     DEFERRED,
     DEFERRED_TRACKED,
     DEFERRED_TRANSLATED,
@@ -30,12 +31,11 @@ from meshd.core.plan.claims import (
     OWN_CALL_TTL,
     REFUSED,
 )
-from meshd.core.plan.elements import LEARNED_SIZE, SetSpec, for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.policy.model.records import Policies
-from meshd.features.policy.nftables.fragments import (
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     CLASS,

@@ -15,7 +15,7 @@ from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.nftables.classes import Side
-from meshd.features.policy.nftables.fragments import BACK, FAMILY, OUT, VERSIONS, render, words
+from meshd.features.policy.nftables.templates import BACK, FAMILY, OUT, VERSIONS, render, words
 from meshd.features.services.balancing.publishing import LanPorts
 
 _ALLOWED, _DENIED, _NO_MAC = "group_ports", "group_blocks", bytes(6)

@@ -12,10 +12,10 @@ import zlib
 from collections.abc import Iterable
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import ACCEPTED_OUT
 from meshd.core.plan.elements import LEARNED_SIZE, Elements, SetSpec
+from meshd.core.plan.reserved_numbers import ACCEPTED_OUT
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.policy.nftables.fragments import (
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     CLASS,

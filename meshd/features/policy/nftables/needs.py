@@ -11,7 +11,7 @@ from meshd.core.plan import names
 from meshd.core.plan.rulesets import Reduced, Ruleset
 from meshd.core.state.networks.allowed import FORWARDING, allowed
 from meshd.features.policy.nftables import trackingonly
-from meshd.features.policy.nftables.fragments import FAMILY
+from meshd.features.policy.nftables.templates import FAMILY
 from meshd.model import Attachment, Endpoint, Network, NetworkId
 
 TRACKING, VERDICTS, IPV6 = 1, 2, 6

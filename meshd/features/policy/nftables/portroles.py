@@ -11,7 +11,7 @@ a rollback, that release would otherwise recreate the table, and lose the connec
 """
 
 from meshd.core.plan.elements import SetSpec
-from meshd.features.policy.nftables.fragments import BACK, FAMILY, NUMBER, PORT, VERSIONS, render, words
+from meshd.features.policy.nftables.templates import BACK, FAMILY, NUMBER, PORT, VERSIONS, render, words
 from meshd.features.policy.nftables.tracking import IDLE_S
 
 _FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range

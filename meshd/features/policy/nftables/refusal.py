@@ -15,9 +15,9 @@ a conntrack zone of its own, so that it works in mid-connection and ends with th
 """
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import REFUSAL_ZONE, REFUSED
 from meshd.core.plan.elements import SetSpec
-from meshd.features.policy.nftables.fragments import (
+from meshd.core.plan.reserved_numbers import REFUSAL_ZONE, REFUSED
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     CLASS,

@@ -18,9 +18,9 @@ The rules are an extension (plan/rulesets.py), for the same reason as those of h
 
 from collections.abc import Iterable
 
-from meshd.core.plan.claims import HEALTH_CHECK
 from meshd.core.plan.elements import Element, Usage
-from meshd.features.policy.nftables.fragments import (
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     FAMILY,

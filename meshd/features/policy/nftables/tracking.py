@@ -36,9 +36,9 @@ The rules with ``$own_call`` and ``selves`` connect the two.
 
 from collections.abc import Iterable
 
-from meshd.core.plan.claims import CONNECTION_LOG_GROUP, HEALTH_CHECK
 from meshd.core.plan.elements import LEARNED_SIZE, SetSpec
-from meshd.features.policy.nftables.fragments import (
+from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP, HEALTH_CHECK
+from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
     FAMILY,

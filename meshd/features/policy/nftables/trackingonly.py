@@ -16,12 +16,12 @@ IP version has its own chains.
 from collections.abc import Sequence
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import HEALTH_CHECK
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.served import SERVICES_MAC
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK
+from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.nftables import reusedports, tracking
 from meshd.features.policy.nftables.chains import PORTED, SETS, TO_SERVICES
-from meshd.features.policy.nftables.fragments import BACK, render, words
+from meshd.features.policy.nftables.templates import BACK, render, words
 from meshd.features.policy.nftables.tracking import log_statement
 from meshd.model import text_mac
 

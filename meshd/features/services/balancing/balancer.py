@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from meshd.core.plan import names, portranges
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.routing import RouteSet
-from meshd.core.plan.served import Claim, Served
+from meshd.core.plan.service_devices import Claim, Served
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.indexed import discard_nested, pop_nested
 from meshd.core.state.readiness import Flows

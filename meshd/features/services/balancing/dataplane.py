@@ -12,7 +12,7 @@ from meshd.alarms import AlarmKind
 from meshd.core.plan.changes.kinds import NFT
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges
 from meshd.core.plan.kerneloptions import MissingOptionError
-from meshd.core.plan.served import Claim, Served
+from meshd.core.plan.service_devices import Claim, Served
 from meshd.core.state.families import version_of
 from meshd.errors import KernelError
 from meshd.features.services.balancing import flows, resets

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 
 from meshd.core.plan import names, portranges
-from meshd.core.plan.claims import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
 from meshd.core.plan.elements import Elements, Value
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
+from meshd.core.plan.reserved_numbers import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
 from meshd.core.state.families import version_of
 from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.features.services.model.table import Backend

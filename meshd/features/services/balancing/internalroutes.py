@@ -5,7 +5,7 @@ network is only in the table NAME_TABLE, so the host needs the rule ``iif BRIDGE
 """
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import NAME_TABLE
+from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.routing import Entry, RoutingRule
 from meshd.model import NetworkId
 

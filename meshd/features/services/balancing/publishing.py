@@ -11,7 +11,7 @@ from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements, for_ip
 from meshd.core.plan.portranges import PortRange
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.served import Claim, Served, claims_of
+from meshd.core.plan.service_devices import Claim, Served, claims_of
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import Backend, ServiceId

@@ -15,7 +15,7 @@ from collections.abc import Hashable, Iterator, Mapping
 from ipaddress import ip_network
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import RETURN_TABLES
+from meshd.core.plan.reserved_numbers import RETURN_TABLES
 from meshd.core.plan.routing import Entry, Hop, Prefix, RouteSet, RoutingRule, TableRoute
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.services.balancing import elements

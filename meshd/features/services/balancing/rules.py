@@ -42,10 +42,10 @@ import functools
 import re
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK
 from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK
 from meshd.core.plan.rulesets import OnAttach, Ruleset
-from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
 from meshd.features.services.balancing import poolrules
 from meshd.model import HostId, text_mac
 

@@ -17,7 +17,7 @@ from meshd.core.plan import names, tunnel
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.firewall import FRAME_TYPE, link_local
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.served import Served, entry_mac
+from meshd.core.plan.service_devices import Served, entry_mac
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.readiness import Silence
 from meshd.errors import KernelError

@@ -13,7 +13,7 @@ from meshd.core.state import checkresults, readiness
 from meshd.core.state.checkresults import Result
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
-from meshd.features.services.health.trouble import FaultHistory
+from meshd.features.services.health.debounce import FaultHistory
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
 from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
 from meshd.system.agent.alarms import Alarms

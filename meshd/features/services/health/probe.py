@@ -14,7 +14,7 @@ from typing import NamedTuple
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import HEALTH_CHECK_PRIORITY
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
 from meshd.features.services.model.checkspec import Check
 from meshd.model import Address, Endpoint, Network, text_ip
 

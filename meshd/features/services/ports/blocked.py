@@ -1,7 +1,7 @@
 """Finds the host's firewalls that block a port, and the commands that open it.
 
-meshd lifts default drops itself (plan/host/openings.py). Any other refusal is the operator's decision, so it
-is only reported. The functions block, because they read the rules.
+meshd lifts default drops itself (plan/host/accept_rules.py). Any other refusal is the operator's decision, so
+it is only reported. The functions block, because they read the rules.
 """
 
 from collections.abc import Iterator, Sequence, Set

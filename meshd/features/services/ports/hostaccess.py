@@ -17,9 +17,9 @@ host's own address under br_netfilter. blocked.py reports those cases.
 from collections.abc import Iterator
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.claims import ACCESS_TABLES
 from meshd.core.plan.elements import Elements, SetSpec
 from meshd.core.plan.host import verdicts
+from meshd.core.plan.reserved_numbers import ACCESS_TABLES
 from meshd.core.plan.routing import Entry, RouteSet, RoutingRule
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of

@@ -10,7 +10,7 @@ import msgspec
 from meshd.core.plan import portranges, publish
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.publish import PortIndex, Publication
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state import capabilities
 from meshd.errors import Conflict
 from meshd.features.hosts import queries

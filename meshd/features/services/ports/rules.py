@@ -18,8 +18,8 @@ Replies get the container's address back before a check in the forward hook.
 from collections.abc import Hashable, Mapping
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import UPLINK_LABEL
 from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.reserved_numbers import UPLINK_LABEL
 from meshd.core.plan.rulesets import Ruleset
 from meshd.model import NetworkId
 

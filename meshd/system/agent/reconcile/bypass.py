@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple, Protocol
 
 from meshd.core.plan.elements import Element
+from meshd.core.plan.network_state import Part
 from meshd.core.plan.objects import Finding
-from meshd.core.plan.part import Part
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.core.plan.view import View
 from meshd.model import EndpointId, NetworkId

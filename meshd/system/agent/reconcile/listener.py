@@ -7,7 +7,7 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.core.plan.host import openings
+from meshd.core.plan.host import accept_rules
 from meshd.core.plan.objects import NeighKey
 from meshd.core.plan.view import View
 from meshd.system.agent import reports
@@ -119,7 +119,7 @@ class EventListener:
 
 def _affects_other_firewalls(event: KernelEvent) -> bool:
     """Return whether another program has changed its firewall or a device that meshd's rules there name."""
-    others_device = event.what == "link" and openings.needs_exception(event.name)
+    others_device = event.what == "link" and accept_rules.needs_exception(event.name)
     return not event.mine and (others_device or event.what == "other firewall")
 
 

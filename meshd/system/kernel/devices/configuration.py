@@ -20,9 +20,15 @@ from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses, hostroutes, nexthops, rows
-from meshd.system.kernel.rows.addresses import IFA_ADDRESS, IFA_CACHEINFO, IFA_FLAGS, IFA_LOCAL, IFADDRMSG
-from meshd.system.kernel.rows.hostroutes import (
+from meshd.system.kernel.rtnetlink import addresses, hostroutes, neighbours, nexthops
+from meshd.system.kernel.rtnetlink.addresses import (
+    IFA_ADDRESS,
+    IFA_CACHEINFO,
+    IFA_FLAGS,
+    IFA_LOCAL,
+    IFADDRMSG,
+)
+from meshd.system.kernel.rtnetlink.hostroutes import (
     HOP,
     RTA_DST,
     RTA_GATEWAY,
@@ -31,11 +37,11 @@ from meshd.system.kernel.rows.hostroutes import (
     RTA_TABLE,
     RTMSG,
 )
-from meshd.system.kernel.rows.nexthops import NHA_ID, NHMSG
-from meshd.system.kernel.rows.rows import NDA_DST, NDA_LLADDR, NDMSG, NUD_PERMANENT
+from meshd.system.kernel.rtnetlink.neighbours import NDA_DST, NDA_LLADDR, NDMSG, NUD_PERMANENT
+from meshd.system.kernel.rtnetlink.nexthops import NHA_ID, NHMSG
 
 NEWADDR, NEWROUTE = addresses.RTM_NEWADDR, hostroutes.RTM_NEWROUTE
-NEWNEIGH, NEWNEXTHOP = rows.RTM_NEWNEIGH, nexthops.RTM_NEWNEXTHOP
+NEWNEIGH, NEWNEXTHOP = neighbours.RTM_NEWNEIGH, nexthops.RTM_NEWNEXTHOP
 
 IFA_LABEL, IFA_BROADCAST, IFA_RT_PRIORITY, IFA_F_MANAGETEMPADDR = 3, 4, 9, 0x100
 # The address flags that user space may set, and that are therefore copied with an address: HOMEADDRESS,
@@ -240,16 +246,16 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
     }
 
 
-def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
+def learned_neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
     The returned entries have the state STALE. If they are copied to another device, that state makes the
     kernel use them at once and verify them afterwards.
     """
     found = []
-    for (family, _, _, flags, kind), said in _neighbours_on(link, index, rows.NUD_ANSWERED):
+    for (family, _, _, flags, kind), said in _neighbours_on(link, index, neighbours.NUD_ANSWERED):
         attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
-        found.append(ConfigItem(NEWNEIGH, (family, 0, rows.NUD_STALE, flags & NTF_ROUTER, kind), attrs))
+        found.append(ConfigItem(NEWNEIGH, (family, 0, neighbours.NUD_STALE, flags & NTF_ROUTER, kind), attrs))
     return found
 
 
@@ -312,7 +318,7 @@ def _delete_request(thing: ConfigItem, device: Device) -> bytes:
         body = IFADDRMSG.pack(family, prefix, 0, scope, device.number) + _join(attrs)
         return frames.request(addresses.RTM_DELADDR, 0, body)
     if thing.kind == NEWNEIGH:
-        return rows.neigh_request(rows.RTM_DELNEIGH, device.number, thing.get(NDA_DST))
+        return neighbours.neigh_request(neighbours.RTM_DELNEIGH, device.number, thing.get(NDA_DST))
     return _message(thing, hostroutes.RTM_DELROUTE, 0, device, device)
 
 

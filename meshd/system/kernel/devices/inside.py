@@ -21,8 +21,8 @@ from meshd.system.kernel.devices import linkdump, linkwrite, shaping
 from meshd.system.kernel.devices.linkdump import IFF_UP, IFLA_ADDRESS, RTM_NEWLINK
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
-from meshd.system.kernel.rows import addresses, hostroutes, rules
-from meshd.system.kernel.rows.rules import RTM_DELRULE, RTM_NEWRULE
+from meshd.system.kernel.rtnetlink import addresses, hostroutes, rules
+from meshd.system.kernel.rtnetlink.rules import RTM_DELRULE, RTM_NEWRULE
 
 IFLA_NET_NS_FD = 28
 # The metric that the kernel gives to a route that is added without one, by address family.

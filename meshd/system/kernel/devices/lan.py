@@ -14,7 +14,7 @@ from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite, parents, 
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.host import conflict
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 # The lifetime of a link-local address that meshd adds temporarily. It makes the address expire if the daemon
 # dies before removing it.

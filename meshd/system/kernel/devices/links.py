@@ -13,9 +13,9 @@ from typing import NamedTuple
 from meshd.config import NETLINK_BATCH, NETLINK_BATCH_BYTES
 from meshd.core.plan import names
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
-from meshd.core.plan.claims import DELETION_GROUPS
 from meshd.core.plan.host.parents import mode_conflict
 from meshd.core.plan.objects import Link
+from meshd.core.plan.reserved_numbers import DELETION_GROUPS
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump, linkwrite, uppers

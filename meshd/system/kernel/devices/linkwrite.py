@@ -15,8 +15,8 @@ from collections.abc import Mapping
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
-from meshd.core.plan.claims import VXLAN_SOURCE_PORTS
 from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.linkdump import IFLA_BR_MCAST_SNOOPING, IFLA_BR_STP_STATE
 from meshd.system.kernel.netlink import frames

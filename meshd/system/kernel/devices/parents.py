@@ -13,7 +13,7 @@ from meshd.errors import Conflict, Unavailable
 from meshd.system.kernel.devices import lanlinks, linkdump
 from meshd.system.kernel.devices.bridging import nic_fields
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import addresses, hostroutes
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
 
 IFF_PROMISC = 0x100
 

@@ -5,7 +5,7 @@ from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel.devices import lanlinks, linkdump
 from meshd.system.kernel.netlink import netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 
 def read(link: netlink.Netlink, port: str) -> PeerDevice | None:

@@ -129,7 +129,7 @@ def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used
 
     Only as many are copied as fit into a netlink batch that already has ``used`` requests.
     """
-    known = configuration.neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
+    known = configuration.learned_neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
     return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
 
 

@@ -6,9 +6,9 @@ from meshd.core.plan import barrier, names
 from meshd.core.plan.barrier import GuardedDirection, Slot
 from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import Named
-from meshd.core.plan.claims import BARRIER_PREFERENCE
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.plan.objects import Finding, Link
+from meshd.core.plan.reserved_numbers import BARRIER_PREFERENCE
 from meshd.core.plan.rulesets import Changes
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import tcfilters

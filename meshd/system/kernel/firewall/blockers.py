@@ -7,7 +7,7 @@ import errno
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from meshd.core.plan.host import openings, remedies, verdicts
+from meshd.core.plan.host import accept_rules, remedies, verdicts
 from meshd.core.plan.host.remedies import SERVERS
 from meshd.core.plan.names import BRIDGE, NAME_PORT
 from meshd.core.plan.objects import Chain
@@ -141,7 +141,7 @@ def _mentions(table: foreign.Table, family: str) -> bool:
         and not any(map(verdicts.is_refusal, verdicts.significant_parts(rule)))
         for rules in table.chains.values()
         for rule in rules
-        if not openings.is_meshd_rule(rule)
+        if not accept_rules.is_meshd_rule(rule)
     )
 
 

@@ -15,7 +15,7 @@ from meshd.system.kernel.firewall import extensions, nftelements, nfttool
 from meshd.system.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 NFT_MSG_NEWRULE, NFT_MSG_GETRULE = 6, 7
 NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 1, 3, 4

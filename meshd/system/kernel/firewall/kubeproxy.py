@@ -17,7 +17,7 @@ from meshd.system.kernel.firewall import rawrules, rulewalk
 from meshd.system.kernel.firewall.rawrules import LegacyTable, NftTable, Table
 from meshd.system.kernel.firewall.rulewalk import Ending, Packet
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 ABOUT = "reading kube-proxy's rules"
 NODE_PORTS = range(30000, 32768)  # Kubernetes' default

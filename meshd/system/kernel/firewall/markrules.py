@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.host import openings
+from meshd.core.plan.host import accept_rules
 from meshd.system.kernel.firewall import extensions, foreign, legacy, nftelements
 from meshd.system.kernel.netlink import frames, netlink
 
@@ -83,7 +83,7 @@ def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
         family, table = nftelements.FAMILY_NAMES[number], frames.text(rule[foreign.NFTA_RULE_TABLE])
         packed = rule.get(foreign.NFTA_RULE_EXPRESSIONS, b"")
         comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
-        if names.is_our_table(table) or openings.COMMENT.search(comments):
+        if names.is_our_table(table) or accept_rules.COMMENT.search(comments):
             continue
         parts = [*map(extensions.parse_expression, frames.array(packed))]
         for use in _uses(parts, _Sets(link, family, table)):

@@ -16,9 +16,9 @@ from meshd.core.plan.objects import Addr, Finding
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.firewall import blockers, foreign
-from meshd.system.kernel.firewall.openings import Openings
+from meshd.system.kernel.firewall.accept_rules import Openings
 from meshd.system.kernel.netlink.netlink import Netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 
 LOOPBACK = {"lo": 1}
 """The name server's addresses are on lo, because a network manager would remove them from a NIC."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from meshd.core.plan.claims import UNREACHABLE_PRIORITY
+from meshd.core.plan.reserved_numbers import UNREACHABLE_PRIORITY
 from meshd.system.kernel.firewall import conntrack as ct
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.frames import attribute, nested

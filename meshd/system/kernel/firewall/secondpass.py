@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence, Set
 from meshd.core.plan import names
 from meshd.core.plan.barrier import Hook, Slot, match_mark
 from meshd.core.plan.changes.findings import WHY_ABSENT
-from meshd.core.plan.claims import SECOND_PASS_PREFERENCE
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.core.plan.marks import SECOND_PASS
 from meshd.core.plan.objects import Finding
+from meshd.core.plan.reserved_numbers import SECOND_PASS_PREFERENCE
 from meshd.errors import KernelError
 from meshd.model import NetworkId
 from meshd.system.kernel import failures

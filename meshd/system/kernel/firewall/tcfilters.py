@@ -9,8 +9,8 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.barrier import INSTRUCTION, PASS, Hook, Slot
-from meshd.core.plan.claims import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
+from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink

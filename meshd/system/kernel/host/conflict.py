@@ -14,15 +14,15 @@ from collections.abc import Sequence
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 NTF_USE = 0x01
-NUD_FIXED = rows.NUD_NOARP | rows.NUD_PERMANENT
+NUD_FIXED = neighbours.NUD_NOARP | neighbours.NUD_PERMANENT
 
 
 def resolve_request(index: int, ip: bytes) -> bytes:
     """Pack a request that makes the kernel resolve ``ip`` on a device."""
-    return rows.neigh_request(rows.RTM_NEWNEIGH, index, ip, frames.CREATE, NTF_USE)
+    return neighbours.neigh_request(neighbours.RTM_NEWNEIGH, index, ip, frames.CREATE, NTF_USE)
 
 
 def probe(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -39,13 +39,15 @@ def probe(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes
 
 def probe_answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Map each probed address that has answered ARP or NDP to its 6-byte MAC. Raises KernelError."""
-    return _neighbour_macs(link, index, ips, rows.NUD_ANSWERED | NUD_FIXED)
+    return _neighbour_macs(link, index, ips, neighbours.NUD_ANSWERED | NUD_FIXED)
 
 
 def forget(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Delete these addresses' neighbour entries. Keep permanent entries, and return their MACs by address."""
     fixed = _neighbour_macs(link, index, ips, NUD_FIXED)
-    link.transact([rows.neigh_request(rows.RTM_DELNEIGH, index, ip) for ip in ips if ip not in fixed])
+    link.transact(
+        [neighbours.neigh_request(neighbours.RTM_DELNEIGH, index, ip) for ip in ips if ip not in fixed]
+    )
     return fixed
 
 
@@ -57,10 +59,10 @@ def _neighbour_macs(
     Each address is looked up individually, because a dump may have 100,000 entries.
     """
     found: dict[bytes, bytes] = {}
-    asked = [rows.neigh_request(rows.RTM_GETNEIGH, index, ip) for ip in ips]
+    asked = [neighbours.neigh_request(neighbours.RTM_GETNEIGH, index, ip) for ip in ips]
     for ip, answer in zip(ips, link.get(asked), strict=True):
         if isinstance(answer, KernelError):
             failures.check("reading neighbours", [answer], {errno.ENOENT})
-        elif (row := next(rows.parse(answer, {index}), None)) and row.state & states and any(row.mac):
+        elif (row := next(neighbours.parse(answer, {index}), None)) and row.state & states and any(row.mac):
             found[ip] = row.mac
     return found

@@ -12,7 +12,7 @@ from meshd.core.plan.names import is_lan_bridge
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses, hostroutes
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
 
 RTM_GETNETCONF = 82
 NETCONFA_IFINDEX, NETCONFA_FORWARDING = 1, 2

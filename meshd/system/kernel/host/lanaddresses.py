@@ -12,16 +12,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
-from meshd.core.plan.claims import LAN_ADDRESS_PROTOCOL
 from meshd.core.plan.objects import Addr
+from meshd.core.plan.reserved_numbers import LAN_ADDRESS_PROTOCOL
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import conflict, underlay
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses, hostroutes
-from meshd.system.kernel.rows.addresses import AddressInfo
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
+from meshd.system.kernel.rtnetlink.addresses import AddressInfo
 
 ARPHRD_ETHER, IFF_NOARP, IFA_F_NOPREFIXROUTE = 1, 0x80, 0x200
 

@@ -12,9 +12,9 @@ import msgspec
 
 from meshd.config import MTU_DEFAULT
 from meshd.core.plan import names
-from meshd.core.plan.claims import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.core.plan.host import ownaddress
 from meshd.core.plan.host.ownaddress import AddressCriteria, LocalAddress
+from meshd.core.plan.reserved_numbers import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.core.state.addresses.layout import Prefix
 from meshd.errors import KernelError
 from meshd.model import text_ip
@@ -22,8 +22,8 @@ from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.linkdump import LinkInfo
 from meshd.system.kernel.host import offload
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses, hostroutes
-from meshd.system.kernel.rows.hostroutes import RTA_OIF, RTA_PREFSRC, RTMSG, RTN_UNICAST
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import RTA_OIF, RTA_PREFSRC, RTMSG, RTN_UNICAST
 
 INWARD = ("dummy", "vxlan")
 """Kinds of device whose addresses other hosts cannot reach directly.

@@ -8,7 +8,7 @@ from meshd.core.plan import names
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses, hostroutes
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
 
 STRICT = 1  # the value of rp_filter
 

@@ -14,10 +14,16 @@ import ctypes
 import socket
 import struct
 
-from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.core.wire.filter import Instruction, pack
-from meshd.system.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE, RTPROT_KERNEL
-from meshd.system.kernel.rows.rows import AF_BRIDGE, NTF_EXT_LEARNED, NUD_NOARP, NUD_PERMANENT, RTM_NEWNEIGH
+from meshd.system.kernel.rtnetlink.hostroutes import RTM_DELROUTE, RTM_NEWROUTE, RTPROT_KERNEL
+from meshd.system.kernel.rtnetlink.neighbours import (
+    AF_BRIDGE,
+    NTF_EXT_LEARNED,
+    NUD_NOARP,
+    NUD_PERMANENT,
+    RTM_NEWNEIGH,
+)
 
 _LD_WORD, _LD_HALF, _LD_BYTE = 0x20, 0x28, 0x30  # BPF_LD | size | BPF_ABS; multi-byte loads are big-endian
 _JUMP_EQ, _JUMP_ANY, _RETURN = 0x15, 0x45, 0x06

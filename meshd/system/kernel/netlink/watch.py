@@ -25,15 +25,15 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.core.plan.claims import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.core.plan.objects import FdbTarget, Link, NeighKey
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.firewall import nftelements, nftsocket, tcfilters
 from meshd.system.kernel.netlink import eventfilter, frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.rows import addresses, hostroutes, rows, rules
+from meshd.system.kernel.rtnetlink import addresses, hostroutes, neighbours, rules
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
 # While meshd is changing the kernel, wait this long before each read, so that the resulting events are read
@@ -205,7 +205,7 @@ class Watch:
         return self._own_events.is_port(frames.HEADER.unpack_from(chunk, start)[4])
 
     def _rtnetlink(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
-        if kind in (rows.RTM_NEWNEIGH, rows.RTM_DELNEIGH):
+        if kind in (neighbours.RTM_NEWNEIGH, neighbours.RTM_DELNEIGH):
             return self._entry_event(chunk if end - start == len(chunk) else chunk[start:end])
         mine = self._is_from_us(chunk, start)
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
@@ -251,17 +251,20 @@ class Watch:
         return KernelEvent("route", index, name, gone, mine) if matters else None
 
     def _entry_event(self, message: bytes) -> KernelEvent | None:
-        may_be_a_bridges = message[frames.HEADER_BYTES] == rows.AF_BRIDGE
-        row = next(rows.parse(message, None if may_be_a_bridges else self._ours), None)
+        may_be_a_bridges = message[frames.HEADER_BYTES] == neighbours.AF_BRIDGE
+        row = next(neighbours.parse(message, None if may_be_a_bridges else self._ours), None)
         if row is None or (row.ifindex not in self._ours and row.master not in self._ours):
             return None
-        put = row.kind == rows.RTM_NEWNEIGH
-        fdb = row.family == rows.AF_BRIDGE
+        put = row.kind == neighbours.RTM_NEWNEIGH
+        fdb = row.family == neighbours.AF_BRIDGE
         if fdb and not (row.master or row.dst or row.nhid):
             # Before Linux 6.13, a change to a VXLAN device's FDB causes a second event, without destination
             # or flags. Ignore that event, because it would look like another program's change.
             return None
-        lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
+        lasting = (
+            row.state & (neighbours.NUD_NOARP | neighbours.NUD_PERMANENT)
+            or row.flags & neighbours.NTF_EXT_LEARNED
+        )
         # Our VXLAN devices have MAC learning off, so an FDB entry with a remote address must have been
         # written by a program.
         lasting = lasting or (fdb and row.dst is not None)
@@ -278,7 +281,7 @@ class Watch:
             noted = self._own_events.take_entry(("neigh", put, row.ifindex, row.dst or b"", None))
         name = self._name(row.ifindex)
         mine = noted or self._own_events.is_port(port_id) or (not put and self._own_events.is_deleting(name))
-        key = rows.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
+        key = neighbours.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
         told = (
             EntryEvent(self._entry_value(row), bridge=self._name(row.master))
             if put
@@ -287,25 +290,29 @@ class Watch:
         index = row.ifindex if row.ifindex in self._ours else row.master
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
-    def _is_the_kernels(self, row: rows.Row) -> bool:
+    def _is_the_kernels(self, row: neighbours.Row) -> bool:
         """Return whether the kernel added an entry itself, for a multicast MAC or a device's own MAC."""
         if row.mac[:1] and row.mac[0] & 1 and not row.dst:
             return True
-        own = row.master and row.state & rows.NUD_PERMANENT and not row.flags & rows.NTF_EXT_LEARNED
+        own = (
+            row.master and row.state & neighbours.NUD_PERMANENT and not row.flags & neighbours.NTF_EXT_LEARNED
+        )
         seen = self._devices.get(row.ifindex)
         return bool(own) and (seen is None or row.mac == seen.mac)
 
-    def _entry_value(self, row: rows.Row) -> FdbTarget | bytes | None:
-        if row.family != rows.AF_BRIDGE:
-            return rows.neigh_mac(row)
-        return rows.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
+    def _entry_value(self, row: neighbours.Row) -> FdbTarget | bytes | None:
+        if row.family != neighbours.AF_BRIDGE:
+            return neighbours.neigh_mac(row)
+        return (
+            neighbours.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
+        )
 
     def _link(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         """Update our cached copy of a device.
 
         Return an event only if a property that we manage has changed.
         """
-        if chunk[start + frames.HEADER_BYTES] == rows.AF_BRIDGE:
+        if chunk[start + frames.HEADER_BYTES] == neighbours.AF_BRIDGE:
             index, port = linkdump.parse_port(chunk, start, end)
             known = self._devices.get(index)
             if gone or known is None or known.port is None:

@@ -23,7 +23,7 @@ import errno
 import socket
 from collections.abc import Collection, Sequence
 
-from meshd.core.plan.claims import RULE_PRIORITY
+from meshd.core.plan.reserved_numbers import RULE_PRIORITY
 from meshd.core.plan.routing import MAIN_TABLE, RoutingRule
 from meshd.core.plan.tunnel import (
     LOCAL_ROUTE,
@@ -42,9 +42,9 @@ from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import RTA_DPORT, RTA_IP_PROTO, RTA_OIF, RTA_TABLE, RTMSG
-from meshd.system.kernel.rows.routing import Refused, Routing
+from meshd.system.kernel.rtnetlink import hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import RTA_DPORT, RTA_IP_PROTO, RTA_OIF, RTA_TABLE, RTMSG
+from meshd.system.kernel.rtnetlink.routing import Refused, Routing
 
 # The MTU of the veth pair that discards tunnel packets while WireGuard is down. If it were smaller than the
 # packets, the VXLAN device would tell containers to lower their path MTU.

@@ -26,7 +26,7 @@ from meshd.model import HostId
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import addresses
+from meshd.system.kernel.rtnetlink import addresses
 from meshd.system.kernel.wireguard.barrier import Barrier, send
 from meshd.system.kernel.wireguard.messages import KernelWireguard
 from meshd.system.kernel.wireguard.userspace import UserspaceWireguard

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from meshd.core.plan import claims
+from meshd.core.plan import reserved_numbers
 from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Claim, Space, priority
 from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
@@ -42,7 +42,7 @@ def test_only_the_documented_claims_overlap():
         (Space.MARK_BITS, 0x2000, {"podman", "CNI portmap", "Cilium"}),
         (Space.ROUTING_TABLE, range(50_000, 60_000), {"wg-quick"}),
         (Space.RULE_PRIORITY, 5270, {"Tailscale"}),
-        (Space.LABEL, claims.FEED_LABEL, {"meshd"}),
+        (Space.LABEL, reserved_numbers.FEED_LABEL, {"meshd"}),
         (Space.DEVICE, "veth????????", {"Docker"}),
         (Space.ADDRESS, "100.100.100.100", {"Tailscale"}),
         (Space.ZONE, 52, set()),
@@ -56,7 +56,7 @@ def test_a_new_claim_that_overlaps_is_found(space, value, owners):
 def test_every_chosen_number_is_listed():
     listed = {each.value for each in (*ON_HOST, *IN_CONTAINERS)}
     listed |= {each.start for each in listed if isinstance(each, range)}
-    for name, value in vars(claims).items():
+    for name, value in vars(reserved_numbers).items():
         if name.isupper():
             assert (priority(value) if isinstance(value, str) else value) in listed, name
 

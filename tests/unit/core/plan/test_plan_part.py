@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from meshd.core.plan.desired import desired_parts, network_part
-from meshd.core.plan.part import add_remote, has_conflict, remote_rows, remove_local, remove_remote
+from meshd.core.plan.network_state import add_remote, has_conflict, remote_rows, remove_local, remove_remote
 from meshd.model import HOST_NETNS
 from tests.plan_world import BLUE, HOSTS, OVERLAY, A, B, C, blue_on_two_hosts, id_of
 

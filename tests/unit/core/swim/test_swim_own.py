@@ -6,7 +6,7 @@ from swim_net import DIGEST, EPOCH, Driven, claim, facts, host_id
 
 from meshd.config import INCARNATION_MAX
 from meshd.core.swim.events import Cloned, SelfAccused, WildClaim
-from meshd.core.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S, ClaimResult, OwnClaim
+from meshd.core.swim.local_member import CLONE_REFUTE_S, LEAP, NEWCOMER_S, ClaimResult, OwnClaim
 from meshd.messages import Ack, Ping, Suspect, View
 from meshd.model import Address, Rank
 

@@ -4,7 +4,7 @@ import pytest
 from swim_net import EPOCH, Driven, claim, facts, host_id
 
 from meshd.core.swim.events import MemberFailed, MemberSuspect
-from meshd.core.swim.others import REMIND_INTERVAL_S
+from meshd.core.swim.peer_claims import REMIND_INTERVAL_S
 from meshd.core.swim.suspicion import SUSPICION_MIN_S
 from meshd.core.swim.verdicts import ASK_INTERVAL_S, ASKS_MAX, BELIEVE_AFTER_S, HELD_MAX
 from meshd.messages import Ack, News, Ping, Restarting, Suspect, View

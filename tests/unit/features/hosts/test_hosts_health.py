@@ -9,7 +9,7 @@ from meshd.core.plan.host.forwarding import Forwarding
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts import health, mtuwatch, rollback
+from meshd.features.hosts import health, mtuwatch, vm_snapshot
 from meshd.features.hosts.health import STATUS_S, status_line, update_status_line
 from meshd.features.networks.networks import create_network
 from meshd.model import Network, Rank, Subnet
@@ -102,8 +102,8 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     host.node.renew = lambda why, now: renewed.append(why)
     host.gossip.pump = lambda: renewed.append(trio.current_time())
     host.clock.now = trio.current_time
-    clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
-    await look_every_second(rollback.ClockJumpWatch(host, clocks), 2.5 * rollback.REST_S)
+    clocks = vm_snapshot.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
+    await look_every_second(vm_snapshot.ClockJumpWatch(host, clocks), 2.5 * vm_snapshot.REST_S)
     first, later = "the wall clock jumped by +2.0 s", "the wall clock jumped by +120.0 s"
     assert renewed == [first, 1, later, 61, later, 121]
 
@@ -165,7 +165,7 @@ async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
     await look_every_second(
-        rollback.ClockJumpWatch(host, rollback.Clocks(trio.current_time, trio.current_time)), 5
+        vm_snapshot.ClockJumpWatch(host, vm_snapshot.Clocks(trio.current_time, trio.current_time)), 5
     )
     assert renewed == []
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.core.node.pathmtu import Path
-from meshd.core.plan.served import Served, entry_mac
+from meshd.core.plan.service_devices import Served, entry_mac
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.pathcheck import Limit

@@ -16,7 +16,7 @@ from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.store import Store
 from meshd.core.swim.events import Cloned
-from meshd.core.swim.own import CLONE_QUIET_S
+from meshd.core.swim.local_member import CLONE_QUIET_S
 from meshd.core.wire.codec import decode_item, encode_item
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.proofs import unsigned_content

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall.openings import Edit
+from meshd.system.kernel.firewall.accept_rules import Edit
 from meshd.system.kernel.netlink.watch import KernelEvent
 from tests.plan_world import BRIDGE, LAN
 from tests.support.reconciling import FORWARD_CHAIN, Rig

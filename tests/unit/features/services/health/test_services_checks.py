@@ -11,8 +11,8 @@ from meshd.core.state.checkresults import Result, result
 from meshd.errors import BadRequest, Conflict
 from meshd.features.services import manage
 from meshd.features.services.health import probe, required
+from meshd.features.services.health.debounce import LASTING_S, STEADY_S
 from meshd.features.services.health.monitor import LOST_BACKENDS, NO_BACKENDS
-from meshd.features.services.health.trouble import LASTING_S, STEADY_S
 from meshd.features.services.health.verdict import SLOW_MAX_S
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.stale_flows import ConntrackEntry
-from meshd.core.plan.served import Served
+from meshd.core.plan.service_devices import Served
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.balancing.balancer import Balancer

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames, mmsg
-from meshd.system.kernel.rows.prefetch import Prefetch
+from meshd.system.kernel.rtnetlink.prefetch import Prefetch
 from tests.kernel.scripted import netlink_sockets, no_sockets
 
 ROW = frames.request(28, 0, bytes(12))

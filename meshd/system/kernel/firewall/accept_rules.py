@@ -1,4 +1,4 @@
-"""Keeps meshd's accept rules (plan/host/openings.py) in other programs' nftables chains. All calls block.
+"""Keeps meshd's accept rules (plan/host/accept_rules.py) in other programs' nftables chains. All calls block.
 
 Other programs' rules are never changed. A program can lock its table with the flag ``owner``, as firewalld
 does since 2.2, and meshd never writes iptables-legacy. blockers.py reports such firewalls to the operator.
@@ -10,8 +10,8 @@ from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
 from meshd.core.plan.changes.kinds import NFT, Named
-from meshd.core.plan.host import openings
-from meshd.core.plan.host.openings import Addition, Hook
+from meshd.core.plan.host import accept_rules
+from meshd.core.plan.host.accept_rules import Addition, Hook
 from meshd.core.plan.objects import Chain, ClosedChain, Finding
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
@@ -117,7 +117,7 @@ class Openings:
         """Return the internal networks' bridges that Docker isolates only for IPv4. Raises KernelError."""
         isolated: dict[str, set[str]] = {"ip": set(), "ip6": set(), "inet": set()}
         for table, (base, *_) in self.firewalls().on("forward").items():
-            isolated[base["family"]] |= openings.docker_internal(table.chains)
+            isolated[base["family"]] |= accept_rules.docker_internal(table.chains)
         return isolated["ip"] - isolated["ip6"]
 
     def findings(self) -> tuple[list[Finding], list[Finding]]:
@@ -157,11 +157,11 @@ class Openings:
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
                 continue
-            have, found = openings.present(table.chains, openings.comment(hook, self._table)), []
+            have, found = accept_rules.present(table.chains, accept_rules.comment(hook, self._table)), []
             for base in bases:
                 wanted = self._wanted.get(hook)
                 plan = (
-                    openings.plan(base, table.chains, devices, self.relay_device, self._more_marks)
+                    accept_rules.plan(base, table.chains, devices, self.relay_device, self._more_marks)
                     if wanted
                     else None
                 )
@@ -187,7 +187,7 @@ class Openings:
             rule = {
                 **table,
                 "chain": new.chain,
-                "comment": openings.comment(hook, self._table),
+                "comment": accept_rules.comment(hook, self._table),
                 "expr": [*matches, {"counter": None}, verdict],
             }
             at_end = new.before is None

@@ -3,14 +3,14 @@
 import socket
 from collections.abc import Iterable, Mapping
 
-from meshd.core.plan.claims import FIRST_TUNNEL_TABLE, LIMIT_METRIC
+from meshd.core.plan.reserved_numbers import FIRST_TUNNEL_TABLE, LIMIT_METRIC
 from meshd.core.plan.routing import LOCAL_TABLE, Hop, Prefix, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import (
+from meshd.system.kernel.rtnetlink import hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import (
     RTA_DST,
     RTA_METRICS,
     RTA_OIF,
@@ -18,7 +18,7 @@ from meshd.system.kernel.rows.hostroutes import (
     RTM_F_FIB_MATCH,
     RTMSG,
 )
-from meshd.system.kernel.rows.routing import Routing, gateway
+from meshd.system.kernel.rtnetlink.routing import Routing, gateway
 
 RTA_SRC, RTA_ENCAP, RTA_IP_PROTO, RTA_DPORT = 2, 22, 27, 29
 

@@ -7,13 +7,20 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from meshd.core.plan.changes.routing import Device
-from meshd.core.plan.claims import FLUSH_RULE_PRIORITY, ROUTE_PROTOCOL
+from meshd.core.plan.reserved_numbers import FLUSH_RULE_PRIORITY, ROUTE_PROTOCOL
 from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import hostroutes, rules
-from meshd.system.kernel.rows.hostroutes import HOP, RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTMSG, RTN_UNICAST
+from meshd.system.kernel.rtnetlink import hostroutes, rules
+from meshd.system.kernel.rtnetlink.hostroutes import (
+    HOP,
+    RTA_GATEWAY,
+    RTA_MULTIPATH,
+    RTA_OIF,
+    RTMSG,
+    RTN_UNICAST,
+)
 
 FRA_FWMARK, FRA_FWMASK = 10, 16
 RTA_VIA, RTN_UNREACHABLE, RTNH_F_ONLINK, RT_SCOPE_NOWHERE = 18, 7, 4, 255

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence, Set
 from contextlib import closing
 
 from meshd.system.kernel.netlink import frames, mmsg, netlink
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 ASKED_AT_ONCE = 1000  # FDB lookups per send; each answer takes 1 KiB of the socket's receive buffer
 ANSWER_BYTES = 256  # buffer size for one answer; an entry with an IPv6 destination takes 100 bytes
@@ -29,7 +29,7 @@ def read(large: Set[str]) -> Iterator[bytes]:
     with closing(netlink.Netlink()) as link:
         for index, name in socket.if_nameindex():
             if name not in large:
-                yield from link.dump(rows.dump_request(rows.AF_BRIDGE, index))
+                yield from link.dump(neighbours.dump_request(neighbours.AF_BRIDGE, index))
                 continue
             macs: list[bytes] = []
             for chunk, more in _of_bridge(index):
@@ -47,14 +47,14 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
     socket is the only way to abort a dump.
     """
     with closing(netlink.Netlink()) as link:
-        link.begin_dump(rows.dump_request(rows.AF_BRIDGE, index))
+        link.begin_dump(neighbours.dump_request(neighbours.AF_BRIDGE, index))
         for received in mmsg.Receiver(link.fileno()).queued():
             chunk, macs = netlink.dump_piece(received).messages, list[bytes]()
             for _, _, start, _ in frames.split(chunk):
-                if chunk[start + rows.FLAGS_AT] & rows.NTF_SELF:
+                if chunk[start + neighbours.FLAGS_AT] & neighbours.NTF_SELF:
                     yield chunk[:start], macs
                     return
-                macs.append(chunk[start + rows.FDB_MAC_AT : start + rows.FDB_MAC_AT + 6])
+                macs.append(chunk[start + neighbours.FDB_MAC_AT : start + neighbours.FDB_MAC_AT + 6])
             yield chunk, macs
 
 
@@ -65,5 +65,5 @@ def _look_up_macs(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> I
     """
     answers = mmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
     for start in range(0, len(macs), ASKED_AT_ONCE):
-        link.send(b"".join(rows.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))
+        link.send(b"".join(neighbours.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))
         yield b"".join(answers.queued())

@@ -4,8 +4,8 @@ import struct
 from types import SimpleNamespace
 
 from meshd.system.kernel.netlink.frames import attribute, request
-from meshd.system.kernel.rows import addresses
-from meshd.system.kernel.rows.addresses import AddressInfo
+from meshd.system.kernel.rtnetlink import addresses
+from meshd.system.kernel.rtnetlink.addresses import AddressInfo
 from tests.kernel.layout import ip
 
 OWN, PEER = ip("192.0.2.1"), ip("192.0.2.2")

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from meshd.core.plan.changes import ops
 from meshd.system.kernel.netlink.own_events import RowNote
-from meshd.system.kernel.rows import addresses, bulk, hostroutes, nexthops, rows
+from meshd.system.kernel.rtnetlink import addresses, bulk, hostroutes, neighbours, nexthops
 
 Index = Mapping[str, int]
 """Maps device names to ifindexes."""
@@ -44,13 +44,13 @@ def _addr_events(some: Sequence[ops.PutAddr | ops.DelAddr], index: Index) -> Ite
 
 
 MESSAGES: dict[type, Messages] = {
-    ops.PutFdb: Messages(rows.put_fdb, bulk.put_fdb, _fdb_events),
+    ops.PutFdb: Messages(neighbours.put_fdb, bulk.put_fdb, _fdb_events),
     ops.MoveFdb: Messages(
-        partial(rows.put_fdb, replace=True), partial(bulk.put_fdb, replace=True), _fdb_events
+        partial(neighbours.put_fdb, replace=True), partial(bulk.put_fdb, replace=True), _fdb_events
     ),
-    ops.DelFdb: Messages(rows.del_fdb, events=_fdb_gone),
-    ops.PutNeigh: Messages(rows.put_neigh, bulk.put_neigh),
-    ops.DelNeigh: Messages(rows.del_neigh, events=_neigh_gone),
+    ops.DelFdb: Messages(neighbours.del_fdb, events=_fdb_gone),
+    ops.PutNeigh: Messages(neighbours.put_neigh, bulk.put_neigh),
+    ops.DelNeigh: Messages(neighbours.del_neigh, events=_neigh_gone),
     ops.PutAddr: Messages(addresses.put, events=_addr_events),
     ops.DelAddr: Messages(addresses.delete, events=_addr_events),
     ops.PutRoute: Messages(hostroutes.put),

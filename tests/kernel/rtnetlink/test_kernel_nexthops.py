@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink.frames import attribute, request
-from meshd.system.kernel.rows import nexthops
+from meshd.system.kernel.rtnetlink import nexthops
 from tests.kernel.scripted import Scripted, refusal
 
 

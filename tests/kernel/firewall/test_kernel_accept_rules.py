@@ -14,7 +14,7 @@ from meshd.core.plan.marks import OWN
 from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nfttool
-from meshd.system.kernel.firewall.openings import Edit
+from meshd.system.kernel.firewall.accept_rules import Edit
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal

@@ -1,14 +1,14 @@
 """Packs many similar FDB or neighbour entries at once.
 
-One message is packed normally (rows.py) and repeated. Each field that differs is then overwritten in all
-copies by slice assignment. This needs no object per entry, and takes a third of the time.
+One message is packed normally (neighbours.py) and repeated. Each field that differs is then overwritten in
+all copies by slice assignment. This needs no object per entry, and takes a third of the time.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 
 class Run(NamedTuple):
@@ -30,15 +30,15 @@ def put_fdb(
     alike = len({key.dev for key in keys}) == 1 == len({key.where for key in keys})
     if not alike or BROADCAST in macs:
         return None
-    columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
+    columns, leads = [(neighbours.FDB_MAC_AT, b"".join(macs))], list[bytes]()
     # Test whether the entries point to different VTEPs. Comparing the first and the last entry is a shortcut,
     # because ``list.count`` is slow when the values differ.
     if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
             return None
-        columns.append((rows.FDB_DST_AT, b"".join(leads)))
-    (first,) = rows.put_fdb([(keys[0], targets[0])], index, replace=replace)
+        columns.append((neighbours.FDB_DST_AT, b"".join(leads)))
+    (first,) = neighbours.put_fdb([(keys[0], targets[0])], index, replace=replace)
     return Run(_repeat_with_fields(first, len(keys), columns), macs, leads)
 
 
@@ -47,10 +47,10 @@ def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[st
     ips = [key.ip for key in keys]
     if not len({key.dev for key in keys}) == 1 == len(set(map(len, ips))):
         return None
-    (first,) = rows.put_neigh([(keys[0], macs[0])], index)
+    (first,) = neighbours.put_neigh([(keys[0], macs[0])], index)
     columns = [
-        (rows.NEIGH_IP_AT, b"".join(ips)),
-        (rows.NEIGH_IP_AT + len(ips[0]) + rows.ATTRIBUTE_BYTES, b"".join(macs)),
+        (neighbours.NEIGH_IP_AT, b"".join(ips)),
+        (neighbours.NEIGH_IP_AT + len(ips[0]) + neighbours.ATTRIBUTE_BYTES, b"".join(macs)),
     ]
     return Run(_repeat_with_fields(first, len(keys), columns), macs)
 

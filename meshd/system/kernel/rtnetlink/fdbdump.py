@@ -10,13 +10,13 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Where
 from meshd.system.kernel.netlink import frames
-from meshd.system.kernel.rows import rows
+from meshd.system.kernel.rtnetlink import neighbours
 
 _AGES_BYTES = 16  # struct nda_cacheinfo: the time since the entry was last used, and similar
 _AGES = frames.ATTRIBUTE.pack(frames.ATTRIBUTE.size + _AGES_BYTES, 3)  # NDA_CACHEINFO
 _LENGTH = struct.Struct("=I")
 
-Found = tuple[FdbKey, FdbTarget | None, rows.Row]
+Found = tuple[FdbKey, FdbTarget | None, neighbours.Row]
 """An FDB entry from a dump, as (key, target, all parsed fields). The target is None if it is not ours.
 
 To save time, entries that differ only in their MAC share one object of parsed fields. So take the MAC from
@@ -26,12 +26,12 @@ the key.
 
 def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
     """Yield the FDB entries on ``devices``, which maps each ifindex to the device's name and kind."""
-    sorts: dict[bytes, tuple[str, Where, FdbTarget, rows.Row]] = {}
+    sorts: dict[bytes, tuple[str, Where, FdbTarget, neighbours.Row]] = {}
     known, length_at = sorts.get, _LENGTH.unpack_from
     for chunk in chunks:
         start, size = 0, len(chunk)
-        while start + rows.FDB_MAC_AT < size:
-            end, at = start + length_at(chunk, start)[0], start + rows.FDB_MAC_AT
+        while start + neighbours.FDB_MAC_AT < size:
+            end, at = start + length_at(chunk, start)[0], start + neighbours.FDB_MAC_AT
             if end <= at:
                 break
             mac, sort = chunk[at : at + 6], chunk[start:at] + chunk[at + 6 : end - _AGES_BYTES]
@@ -40,9 +40,9 @@ def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Ite
                 device, where, target, first = alike
                 yield FdbKey(device, mac, where), target, first
             else:
-                for row in rows.parse(chunk[start:end], devices):
+                for row in neighbours.parse(chunk[start:end], devices):
                     device, kind = devices[row.ifindex]
-                    key, leads = rows.fdb_key(row, device), rows.fdb_target(row, kind)
+                    key, leads = neighbours.fdb_key(row, device), neighbours.fdb_target(row, kind)
                     yield key, leads, row
                     if leads is not None and mac == row.mac != BROADCAST and sort.endswith(_AGES):
                         sorts[sort] = device, key.where, leads, row

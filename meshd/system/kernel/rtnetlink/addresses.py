@@ -9,8 +9,8 @@ import struct
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from meshd.core.plan.claims import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.core.plan.objects import Addr
+from meshd.core.plan.reserved_numbers import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
 from meshd.system.kernel.netlink import frames, netlink
 
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22

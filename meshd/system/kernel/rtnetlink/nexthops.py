@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable
 
 from meshd.config import VXLAN_PORT
-from meshd.core.plan.claims import ROUTE_PROTOCOL
+from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.system.kernel.netlink import frames, netlink
 
 # The base of the nexthop ids that earlier versions created. An id was this base plus 23 bits of hash(host

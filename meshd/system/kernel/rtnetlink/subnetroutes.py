@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from meshd.core.plan.objects import Addr, Route
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTPROT_KERNEL
+from meshd.system.kernel.rtnetlink import hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import RTA_DST, RTA_OIF, RTPROT_KERNEL
 
 _IPV6_METRIC = 256  # IP6_RT_PRIO_ADDRCONF
 

@@ -7,8 +7,8 @@ A packet has a direction, and so has its connection: that of the packet which op
 from string import Template
 
 from meshd.core.plan import names
-from meshd.core.plan.claims import REFUSED
 from meshd.core.plan.elements import expiry
+from meshd.core.plan.reserved_numbers import REFUSED
 
 FAMILY = "bridge"
 IN, OUT = "in", "out"

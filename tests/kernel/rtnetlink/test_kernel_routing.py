@@ -10,9 +10,9 @@ from meshd.core.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, Tab
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.system.agent.routing import RouteKeeper
-from meshd.system.kernel.rows import subnetroutes
-from meshd.system.kernel.rows.routing import Routing
-from meshd.system.kernel.rows.rules import RTM_NEWRULE
+from meshd.system.kernel.rtnetlink import subnetroutes
+from meshd.system.kernel.rtnetlink.routing import Routing
+from meshd.system.kernel.rtnetlink.rules import RTM_NEWRULE
 from tests.kernel.inplace import DELROUTE, GETROUTE, here  # noqa: F401 - a fixture
 from tests.kernel.layout import ip
 from tests.support.routing import write_routes

@@ -14,7 +14,7 @@ import msgspec
 
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
-from meshd.core.plan.served import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
 from meshd.core.plan.view import View
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Service, text_ip

@@ -1,7 +1,7 @@
 """Makes containers that dockerd starts together request their addresses one at a time. Runs in the helper.
 
 dockerd's files show which containers are starting, but not which of them has sent a request. So each start
-waits just before its first request (opens.py), until the start before it has sent its last.
+waits just before its first request (fanotify.py), until the start before it has sent its last.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from meshd.runtimes.docker.datadir import ContainerFiles, Installation
-from meshd.runtimes.docker.opens import OpenWatch
+from meshd.runtimes.docker.fanotify import OpenWatch
 
 log = structlog.get_logger("meshd.docker")
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.changes import kernels, ops
+from meshd.core.plan.changes import ops, set_operations
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import (
     Addr,
@@ -35,9 +35,9 @@ def networks(*numbers, bridge="mo", port="mv", **more):
 
 def test_joining_and_subtracting_leave_the_firewalls_text():
     kernel = networks(1, firewall="a")
-    kernels.join(kernel, networks(2, firewall="b", nexthops={7: None}))
+    set_operations.join(kernel, networks(2, firewall="b", nexthops={7: None}))
     assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
-    kernels.subtract(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
+    set_operations.subtract(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
     assert kernel == networks(2, firewall="a")
 
 
@@ -45,18 +45,18 @@ def test_joining_and_subtracting_leave_the_firewalls_text():
 def test_a_kernel_is_divided_by_the_keys_of_another_and_keeps_its_values(text, within, outside):
     kernel, other = networks(1, 2, firewall="a"), networks(2, 3, firewall=text)
     other.neigh = dict.fromkeys(other.neigh, bytes(6))
-    assert kernels.intersection(kernel, other) == networks(2, firewall=within)
-    assert kernels.difference(kernel, other) == networks(1, firewall=outside)
+    assert set_operations.intersection(kernel, other) == networks(2, firewall=within)
+    assert set_operations.difference(kernel, other) == networks(1, firewall=outside)
 
 
 def test_the_tables_count_as_one_object():
     some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
-    assert [*map(kernels.size, some)] == [8, 10]
+    assert [*map(set_operations.size, some)] == [8, 10]
 
 
 def test_a_networks_share_is_found_by_the_marks_of_its_devices():
-    assert kernels.of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
-    assert kernels.of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
+    assert set_operations.of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
+    assert set_operations.of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_a_networks_share_is_found_by_the_marks_of_its_devices():
     ],
 )
 def test_an_op_does_to_the_value_what_it_does_to_the_real_kernel(before, op, after):
-    kernels.apply_op(before, op)
+    set_operations.apply_op(before, op)
     assert before == after
 
 
@@ -85,11 +85,11 @@ def test_a_bridge_takes_its_rows_of_its_ports_along_and_leaves_them_their_own():
         fdb={FdbKey("mv1", MAC, "self"): FdbTarget(dst=IP)},
         elements=networks(1).elements,
     )
-    kernels.apply_op(kernel, ops.DelLink("mo1"))
+    set_operations.apply_op(kernel, ops.DelLink("mo1"))
     assert kernel == left
 
 
 def test_letting_go_empties_the_rows_alone():
     kernel = networks(1, 2)
-    kernels.clear_gradually(kernel)
+    set_operations.clear_gradually(kernel)
     assert kernel == replace(networks(1, 2), fdb={}, neigh={})

@@ -11,8 +11,8 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from meshd.core.plan.claims import ROUTE_METRIC, ROUTE_PROTOCOL
 from meshd.core.plan.objects import Route
+from meshd.core.plan.reserved_numbers import ROUTE_METRIC, ROUTE_PROTOCOL
 from meshd.system.kernel.netlink import frames, netlink
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26

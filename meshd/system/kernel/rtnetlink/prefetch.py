@@ -13,7 +13,7 @@ from contextlib import closing
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import mmsg, netlink
-from meshd.system.kernel.rows import bymac, rows
+from meshd.system.kernel.rtnetlink import bymac, neighbours
 
 READING = "reading the FDB entries of bridges and VXLAN devices"
 BROKE_OFF = "the dump ended early"
@@ -54,7 +54,7 @@ class Prefetch:
 def _dump_fdb() -> Iterator[bytes]:
     """Yield the buffers of a full FDB dump. Raises OSError, KernelError."""
     with closing(netlink.Netlink()) as link:
-        link.begin_dump(rows.dump_request(rows.AF_BRIDGE))
+        link.begin_dump(neighbours.dump_request(neighbours.AF_BRIDGE))
         for chunk in mmsg.Receiver(link.fileno()).queued():
             piece = netlink.dump_piece(chunk)
             if piece.interrupted:

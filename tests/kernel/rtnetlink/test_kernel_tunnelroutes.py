@@ -5,9 +5,9 @@ from contextlib import closing
 import pytest
 
 from meshd.core.plan import clamp
-from meshd.core.plan.claims import RECEIVED_TABLE
 from meshd.core.plan.firewall import render
 from meshd.core.plan.objects import Route
+from meshd.core.plan.reserved_numbers import RECEIVED_TABLE
 from meshd.core.plan.tunnel import LOCAL_TABLE
 from meshd.core.state.pathcheck import Limit
 from meshd.system.kernel.namespace import Namespace

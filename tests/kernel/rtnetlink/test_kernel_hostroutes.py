@@ -9,8 +9,8 @@ import pytest
 from meshd.core.plan.objects import Route
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink.netlink import Netlink
-from meshd.system.kernel.rows import hostroutes
-from meshd.system.kernel.rows.hostroutes import RouteInfo
+from meshd.system.kernel.rtnetlink import hostroutes
+from meshd.system.kernel.rtnetlink.hostroutes import RouteInfo
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, refusal
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rows.hostroutes import RTMSG, header
+from meshd.system.kernel.rtnetlink.hostroutes import RTMSG, header
 
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE = 1, 2, 3, 6, 14, 15

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 import trio
 
-from meshd.runtimes.docker import opens, starts, turns
-from meshd.runtimes.docker.opens import OpenWatch
+from meshd.runtimes.docker import fanotify, start_queue, starts
+from meshd.runtimes.docker.fanotify import OpenWatch
 from tests.privileges import require_namespaces
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET
@@ -75,7 +75,7 @@ def data(request, tmp_path):
 @pytest.fixture
 async def engine(data, nursery, monkeypatch):
     engine = Engine(data, nursery)
-    monkeypatch.setattr(turns, "TURN_S", 60)
+    monkeypatch.setattr(start_queue, "TURN_S", 60)
     monkeypatch.setattr(starts.engine, "fetch", engine.fetch)
     return engine
 
@@ -103,7 +103,7 @@ async def test_a_container_waits_until_the_turn_of_another_ends(engine, second, 
 
 async def test_the_helper_has_a_timer_only_while_it_watches_a_container(engine, monkeypatch):
     timer = []
-    monkeypatch.setattr(opens, "REVIEW_S", 0.01)
+    monkeypatch.setattr(fanotify, "REVIEW_S", 0.01)
     monkeypatch.setattr(OpenWatch, "_kill_after", lambda _, seconds: timer.append(seconds))
     await engine.ask("hold")
     for name in ("web", "db"):
@@ -114,7 +114,7 @@ async def test_the_helper_has_a_timer_only_while_it_watches_a_container(engine, 
     assert not timer
     engine.create("new")
     await until(lambda: len(timer) > 2)
-    assert {*timer} == {opens.HANG_S}
+    assert {*timer} == {fanotify.HANG_S}
 
 
 async def test_a_start_that_began_before_the_watch_goes_first(engine):
@@ -128,7 +128,7 @@ async def test_a_start_that_began_before_the_watch_goes_first(engine):
 async def test_a_container_that_never_asks_loses_its_turn(engine, monkeypatch):
     await engine.ask("hold")
     with monkeypatch.context() as patch:
-        patch.setattr(turns, "TURN_S", 0.01)
+        patch.setattr(start_queue, "TURN_S", 0.01)
         await engine.open("web")
     await engine.open("db")
     await until(lambda: "db" in engine.passed)

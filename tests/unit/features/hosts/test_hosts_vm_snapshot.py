@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from meshd.features.hosts.rollback import Clocks
+from meshd.features.hosts.vm_snapshot import Clocks
 
 
 @pytest.mark.parametrize(

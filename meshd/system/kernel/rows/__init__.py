@@ -1,4 +1,0 @@
-"""FDB entries, neighbour entries, nexthops, addresses and routes. The code calls the first two "rows".
-
-rows.py packs one entry, and bulk.py many at once. routing.py writes the features' routing rules and routes.
-"""
