@@ -205,7 +205,7 @@ class History:
 
 @pytest.mark.long
 @pytest.mark.seeds(2)
-def test_addresses_are_available_and_unique_in_a_random_history(seed):
+def test_addresses_stay_available_and_unique_under_random_faults(seed):
     History(seed).run(STEPS)
 
 
@@ -225,7 +225,7 @@ WITHOUT = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", WITHOUT)
-def test_the_histories_find_a_rule_that_is_missing(rule, monkeypatch):
+def test_random_fault_simulation_detects_each_disabled_allocation_rule(rule, monkeypatch):
     *patch, outcome = WITHOUT[rule]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=rf"^seed \d+: {outcome}") as failure:  # noqa: PT012
@@ -243,7 +243,7 @@ def three():
     return world, addresses
 
 
-def test_each_new_host_gets_an_address_from_the_one_before_while_all_others_are_off(three):
+def test_new_host_gets_addresses_from_the_only_running_host(three):
     world, addresses = three
     donor = world.hosts[1]
     for _ in range(2):
@@ -271,7 +271,7 @@ def test_a_block_waits_for_a_released_host_that_is_off_until_that_host_is_upgrad
     assert addresses.attach(new) is not None
 
 
-def test_the_heir_waits_for_a_host_that_is_off_and_leaves_it_the_block_that_only_it_knows_of(three):
+def test_block_takeover_waits_for_an_offline_host_and_preserves_its_unseen_grant(three):
     world, addresses = three
     heir, dead, _ = world.hosts
     taker = join(world, heir)
@@ -294,7 +294,7 @@ def test_the_heir_waits_for_a_host_that_is_off_and_leaves_it_the_block_that_only
 
 
 @pytest.mark.parametrize("remedy", ["a former host returns", "the former hosts are forgotten"])
-def test_a_rebooted_host_that_reaches_only_new_hosts_grants_nothing_even_after_a_restart(three, remedy):
+def test_rebooted_host_grants_no_addresses_while_it_reaches_only_new_hosts(three, remedy):
     world, addresses = three
     donor, *others = world.hosts
     for host in others:
@@ -316,7 +316,7 @@ def test_a_rebooted_host_that_reaches_only_new_hosts_grants_nothing_even_after_a
 
 
 @pytest.mark.long
-def test_an_heir_compares_with_many_hosts_within_a_second():
+def test_successor_compares_records_with_many_hosts_within_a_second():
     world = cluster(1, 24)
     heir, dead = world.hosts[:2]
     world.crash(dead)

@@ -27,7 +27,7 @@ class Homes:
         self.world.distance_s = lambda a, b: abs(at[a] - at[b]) / 1000
 
 
-def test_homes_move_to_a_much_nearer_relay_and_return_to_it_after_an_outage(seed):
+def test_nat_hosts_switch_to_a_much_nearer_relay_and_return_after_its_outage(seed):
     homes = Homes(seed)
     world, began = homes.world, homes.world.now
     homes.place(first=150)
@@ -46,7 +46,7 @@ def test_homes_move_to_a_much_nearer_relay_and_return_to_it_after_an_outage(seed
     [{"first": 10}, {"first": 100, "spare": 80}, {"other": 150, "first": 150}],
     ids=["both near", "both distant", "one beside each home"],
 )
-def test_a_relay_that_saves_little_is_not_even_tried(seed, places):
+def test_relay_with_little_latency_gain_is_not_tried(seed, places):
     homes = Homes(seed)
     homes.place(**places)
     began = homes.world.now + 2
@@ -54,7 +54,7 @@ def test_a_relay_that_saves_little_is_not_even_tried(seed, places):
     assert not homes.world.happened((RouteChanged, MemberChanged), since=began)
 
 
-def test_a_home_whose_own_line_is_congested_now_and_then_keeps_its_relay(seed):
+def test_nat_host_with_intermittent_uplink_congestion_keeps_its_relay(seed):
     homes = Homes(seed)
     for _ in range(size(3, soak=30)):
         for delay in (200, 0):
@@ -63,7 +63,7 @@ def test_a_home_whose_own_line_is_congested_now_and_then_keeps_its_relay(seed):
             assert homes.use(homes.first)
 
 
-def test_relays_that_slow_down_whenever_they_are_used_cause_ever_fewer_moves(seed):
+def test_relay_switching_backs_off_when_relays_slow_down_under_use(seed):
     homes, moves = Homes(seed), 0
     used = "first"
     for _ in range(200):
@@ -74,7 +74,7 @@ def test_relays_that_slow_down_whenever_they_are_used_cause_ever_fewer_moves(see
     assert 2 <= moves <= 5
 
 
-def test_a_near_server_that_cannot_relay_is_tried_ever_less_often_and_breaks_nothing(seed):
+def test_nearby_host_that_cannot_relay_is_retried_with_backoff_without_route_changes(seed):
     homes = Homes(seed)
     world, began = homes.world, homes.world.now + 2
     world.without_wireguard.add(homes.spare)
@@ -86,7 +86,7 @@ def test_a_near_server_that_cannot_relay_is_tried_ever_less_often_and_breaks_not
 
 
 @pytest.mark.parametrize("distance_s", [0.3, 0.65])
-def test_a_distant_home_causes_no_more_traffic_and_its_failure_is_still_found(seed, distance_s):
+def test_distant_nat_host_adds_no_traffic_and_its_failure_is_detected(seed, distance_s):
     world, _, (home,) = build(seed, servers=2, homes=(1,))
 
     def idle_bytes():

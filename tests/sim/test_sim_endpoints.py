@@ -45,7 +45,7 @@ def few_tombstones(monkeypatch):
     monkeypatch.setattr(rule, "TOMBSTONES_MIN", 3)
 
 
-def test_what_has_ended_stays_so_whoever_comes_back_with_what_he_knew(seed):
+def test_deleted_endpoints_stay_deleted_when_a_host_returns_with_stale_records(seed):
     random = Random(seed)
     hosts = [Host(name) for name in (b"A", b"B", b"C", b"D")]
     away, here = hosts[-1], hosts[:-1]

@@ -14,7 +14,7 @@ def keys(world, hosts=None):
 
 
 @pytest.mark.long
-def test_a_rotation_every_ten_seconds_fails_nobody(seed):
+def test_key_rotation_every_ten_seconds_causes_no_false_failures(seed):
     world = cluster(seed, 8, loss=0.05)
     for _ in range(size(3, soak=60)):
         world.rotate(world.random.choice(world.hosts))
@@ -26,7 +26,7 @@ def test_a_rotation_every_ten_seconds_fails_nobody(seed):
 
 
 @pytest.mark.parametrize("count", [16, pytest.param(size(200, soak=1000), marks=pytest.mark.long)])
-def test_many_hosts_have_a_new_key_within_seconds(count):
+def test_rotated_key_reaches_all_hosts_within_seconds(count):
     world = preloaded(1, count)
     world.run(1.1)
     before = keys(world).pop()
@@ -37,7 +37,7 @@ def test_many_hosts_have_a_new_key_within_seconds(count):
 
 
 @pytest.mark.long
-def test_a_roll_too_large_for_a_datagram_spreads_with_the_new_key():
+def test_signed_member_list_larger_than_a_datagram_spreads_with_the_new_key():
     world = preloaded(1, 40)
     world.run(1.1)
     first, thief, *others = world.hosts
@@ -47,7 +47,7 @@ def test_a_roll_too_large_for_a_datagram_spreads_with_the_new_key():
     assert world.carried["fetches"]
 
 
-def test_a_host_that_was_off_during_many_rotations_comes_back(seed):
+def test_host_rejoins_after_missing_several_key_rotations(seed):
     world = cluster(seed, 5)
     absent = world.hosts[3]
     world.crash(absent)
@@ -59,7 +59,7 @@ def test_a_host_that_was_off_during_many_rotations_comes_back(seed):
 
 
 @pytest.mark.long
-def test_rotations_in_two_halves_end_in_one_key(seed):
+def test_key_rotations_in_both_partitions_converge_on_one_key(seed):
     world = cluster(seed, 6)
     left, right = world.hosts[:3], world.hosts[3:]
     world.split(left, right)
@@ -92,7 +92,7 @@ def test_an_expelled_host_is_refused_by_all_within_two_seconds(seed, loss):
     assert {n for _, n, _ in world.happened(MemberFailed)} <= {thief.n}, "the expulsion cost a bystander"
 
 
-def test_a_half_that_did_not_know_gives_the_expelled_host_nothing_that_lasts(seed):
+def test_key_given_to_an_expelled_host_during_a_partition_is_replaced(seed):
     world = cluster(seed, 8)
     left, right = world.hosts[:4], world.hosts[4:]
     thief = right[3]
@@ -110,7 +110,7 @@ def test_a_half_that_did_not_know_gives_the_expelled_host_nothing_that_lasts(see
 
 
 @pytest.mark.long
-def test_expulsions_in_two_halves_make_another_key_due(seed):
+def test_expulsions_in_both_partitions_trigger_another_key_rotation(seed):
     world = cluster(seed, 8)
     left, right = world.hosts[:4], world.hosts[4:]
     world.split(left, right)
@@ -130,7 +130,7 @@ def test_expulsions_in_two_halves_make_another_key_due(seed):
     assert not any(host.node.ring_key_due(world.now) for host in honest)
 
 
-def test_nobody_makes_up_an_expulsion_or_a_key_above_all_others(seed):
+def test_ring_key_record_with_a_forged_version_is_rejected(seed):
     world = cluster(seed, 4)
     thief, first = world.hosts[3], world.hosts[0]
     item = thief.node.rotate(world.now, 2**62)
@@ -142,7 +142,7 @@ def test_nobody_makes_up_an_expulsion_or_a_key_above_all_others(seed):
 
 
 @pytest.mark.parametrize("incarnation", [0, 9], ids=["forgotten", "above the expulsion"])
-def test_no_later_record_without_a_signature_takes_an_expulsion_back(seed, incarnation):
+def test_unsigned_record_cannot_undo_an_expulsion(seed, incarnation):
     """One half expels a host, the other forgets it as one that is off, or believes the thief."""
     world = cluster(seed, 6)
     left, right = world.hosts[:3], world.hosts[3:5]

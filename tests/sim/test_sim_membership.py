@@ -26,7 +26,7 @@ def test_many_hosts_that_join_in_one_second_all_see_each_other(hosts):
 
 
 @pytest.mark.long
-def test_one_seed_is_one_history(seed):
+def test_simulation_is_deterministic_for_a_given_seed(seed):
     first, second = (cluster(seed, 8, loss=0.1, duplicates=0.1) for _ in range(2))
     for world in (first, second):
         world.crash(world.hosts[2])
@@ -35,14 +35,14 @@ def test_one_seed_is_one_history(seed):
     assert first.carried == second.carried
 
 
-def test_without_loss_nobody_is_ever_suspected(seed):
+def test_no_host_is_suspected_without_packet_loss(seed):
     world = cluster(seed, size(8, soak=30), clocks_off_s=5.0)
     began = world.now
     world.run(60)
     assert not world.accused(since=began), f"seed {seed}"
 
 
-def test_under_loss_and_duplication_nobody_is_called_failed(seed):
+def test_packet_loss_and_duplication_cause_no_false_failures(seed):
     world = cluster(seed, size(8, soak=20), loss=0.1, duplicates=0.1)
     world.run(60)
     assert not world.happened(MemberFailed), f"seed {seed}"
@@ -50,7 +50,7 @@ def test_under_loss_and_duplication_nobody_is_called_failed(seed):
     world.run_until(lambda: world.all_alive() and world.converged(), 10)
 
 
-def test_a_crash_is_known_to_all_soon():
+def test_all_hosts_detect_a_crash_within_the_time_limit():
     world = cluster(1, size(10, soak=40))
     took = []
     for round_ in range(size(3, soak=15)):
@@ -79,7 +79,7 @@ def test_a_third_of_the_hosts_crash_at_once_and_the_others_agree(seed):
     assert world.accused() == {host.n for host in dead}, f"seed {seed}"
 
 
-def test_a_restarted_host_is_taken_back_even_when_its_clock_went_back(seed):
+def test_restarted_host_rejoins_even_if_its_clock_went_backwards(seed):
     world = cluster(seed, 10)
     victim = world.hosts[4]
     before = victim.node.swim.incarnation
@@ -92,7 +92,7 @@ def test_a_restarted_host_is_taken_back_even_when_its_clock_went_back(seed):
     assert not world.happened(Cloned), f"seed {seed}"
 
 
-def test_late_claims_about_an_earlier_life_change_nothing(seed):
+def test_stale_membership_records_from_before_a_restart_are_ignored(seed):
     world = cluster(seed, 6)
     victim, confirmer = world.hosts[2], world.hosts[3]
     first_life = confirmer.store.get(Kind.MEMBER, victim.id)
@@ -110,7 +110,7 @@ def test_late_claims_about_an_earlier_life_change_nothing(seed):
     assert world.all_see(victim, "alive")
 
 
-def test_all_hosts_restart_at_once_and_none_stays_dead_in_any_view(seed):
+def test_all_hosts_are_alive_again_after_a_simultaneous_restart(seed):
     world = cluster(seed, size(10, soak=20))
     for host in world.hosts:
         world.crash(host)
@@ -121,7 +121,7 @@ def test_all_hosts_restart_at_once_and_none_stays_dead_in_any_view(seed):
     world.run_until(lambda: world.all_alive() and world.converged(), 30)
 
 
-def test_a_partition_splits_the_view_and_heals_unaided(seed):
+def test_membership_and_records_converge_after_a_partition_heals(seed):
     world = cluster(seed, size(8, soak=12), loss=0.05)
     left, right = world.hosts[:5], world.hosts[5:]
     world.split(left, right)
@@ -143,7 +143,7 @@ def test_a_partition_splits_the_view_and_heals_unaided(seed):
         assert host.store.get(Kind.HOST, right[1].id).body.name == "host6-right"
 
 
-def test_a_host_that_one_other_cannot_reach_is_saved_by_helpers(seed):
+def test_indirect_probes_prevent_suspicion_when_one_link_is_blocked(seed):
     world = cluster(seed, 6)
     began = world.now
     world.block(world.hosts[0], world.hosts[1])
@@ -152,7 +152,7 @@ def test_a_host_that_one_other_cannot_reach_is_saved_by_helpers(seed):
     assert not world.accused(since=began), f"seed {seed}"
 
 
-def test_a_host_that_slept_accuses_nobody_and_is_taken_back(seed):
+def test_host_resuming_from_a_pause_suspects_no_peer_and_rejoins(seed):
     world = cluster(seed, 8)
     sleeper = world.hosts[5]
     world.sleep(sleeper, 30)
@@ -163,7 +163,7 @@ def test_a_host_that_slept_accuses_nobody_and_is_taken_back(seed):
     world.run_until(lambda: world.all_alive() and world.converged(), 15)
 
 
-def test_an_announced_restart_is_never_suspected(seed):
+def test_announced_restart_causes_no_suspicion(seed):
     world = cluster(seed, 8)
     began = world.now
     host = world.hosts[3]
@@ -177,7 +177,7 @@ def test_an_announced_restart_is_never_suspected(seed):
     assert not world.happened(MemberSuspect, since=began), f"seed {seed}"
 
 
-def test_a_cloned_identity_is_noticed_and_does_not_storm(seed):
+def test_cloned_host_identity_is_detected_without_a_gossip_storm(seed):
     world = cluster(seed, 5)
     world.add(identity=world.hosts[2].id)
     began, sent = world.now, world.carried["datagrams"]
@@ -187,7 +187,7 @@ def test_a_cloned_identity_is_noticed_and_does_not_storm(seed):
 
 
 @pytest.mark.parametrize("count", [2, 6])
-def test_udp_that_is_lost_one_way_between_two_hosts_is_shown_and_does_not_flap(seed, count):
+def test_one_way_udp_loss_is_reported_as_degraded_without_flapping(seed, count):
     world = cluster(seed, count)
     one, other = world.hosts[:2]
     began = world.now
@@ -202,13 +202,13 @@ def test_udp_that_is_lost_one_way_between_two_hosts_is_shown_and_does_not_flap(s
 
 
 @pytest.mark.long
-def test_ten_percent_loss_is_not_taken_for_a_blocked_port(seed):
+def test_ten_percent_packet_loss_is_not_reported_as_blocked_udp(seed):
     world = cluster(seed, 3, loss=0.1)
     world.run(200)
     assert not world.happened(MemberDegraded), f"seed {seed}"
 
 
-def test_the_short_path_for_probes_leaves_no_work_undone(seed, monkeypatch):
+def test_probe_fast_path_has_the_same_effect_as_a_full_flush(seed, monkeypatch):
     flush_messages, taken = Node._flush_messages, []
 
     def checked(node, now):

@@ -28,7 +28,7 @@ def place(attachment):
 
 
 @given(st.lists(steps, max_size=60))
-def test_whatever_comes_changes_and_goes_the_index_says_what_a_walk_would(steps):
+def test_attachment_index_matches_a_full_scan_after_random_changes(steps):
     found, plain = AttachmentIndex(), {}
     for id_, what in steps:
         if isinstance(what, Attachment):
@@ -67,7 +67,7 @@ def test_whatever_comes_changes_and_goes_the_index_says_what_a_walk_would(steps)
     assert bool(found._index) == bool(plain), "what has emptied is not kept"
 
 
-def test_a_place_is_named_by_its_interface_or_in_an_unknown_namespace_by_its_owner():
+def test_attachment_is_keyed_by_interface_name_or_in_unknown_namespaces_by_owner():
     assert [namespace_and_ifname(cookie, "eth0", "cni/a")[1] for cookie in COOKIES] == [
         "eth0",
         "eth0",
@@ -75,7 +75,7 @@ def test_a_place_is_named_by_its_interface_or_in_an_unknown_namespace_by_its_own
     ]
 
 
-def test_a_device_goes_with_its_attachment():
+def test_deleting_an_attachment_removes_its_device_from_the_index():
     found = AttachmentIndex()
     found[IDS[0]] = Attachment("now", 7, "", "eth0", "mh1", "mp1")
     assert found.has_device("mh1")

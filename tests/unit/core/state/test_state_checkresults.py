@@ -12,7 +12,7 @@ BLANK = Endpoint(b"n" * 16, b"h" * 16, "web1", 0, (), bytes(6), "eth0")
 
 
 @pytest.mark.parametrize("results", [*product(Result, Result)])
-def test_each_familys_result_is_read_back_and_earlier_versions_see_the_first(results):
+def test_health_results_round_trip_per_family_and_older_releases_see_the_first(results):
     before = with_results(BLANK, {"web", "db"}, [Result.PASSING, Result.FAILING])
     endpoint = with_results(before, {"web"}, results)
     assert (result(endpoint, "web", 4), result(endpoint, "web", 6)) == results
@@ -23,11 +23,11 @@ def test_each_familys_result_is_read_back_and_earlier_versions_see_the_first(res
 
 
 @pytest.mark.parametrize(("field", "expected"), [("passing", Result.PASSING), ("failing", Result.FAILING)])
-def test_a_result_from_a_host_that_was_rolled_back_overrides_the_details(field, expected):
+def test_health_result_from_a_rolled_back_host_overrides_per_family_details(field, expected):
     endpoint = replace(with_results(BLANK, {"web"}, [Result.SLOW]), **{field: ("web",)})
     assert result(endpoint, "web", 4) is result(endpoint, "web", 6) is expected
 
 
-def test_details_that_only_a_later_version_can_read_are_ignored():
+def test_unknown_health_check_details_are_ignored():
     endpoint = replace(BLANK, passing=("web",), check_details=("web", "web passing sleepy"))
     assert result(endpoint, "web", 6) is Result.PASSING

@@ -23,14 +23,14 @@ def table(entries):
 
 
 @given(st.dictionaries(keys, versions, max_size=60), st.randoms())
-def test_the_order_of_arrival_does_not_show(entries, random):
+def test_digest_is_independent_of_record_order(entries, random):
     shuffled = list(entries.items())
     random.shuffle(shuffled)
     assert table(entries.items()).root == table(shuffled).root
 
 
 @given(st.dictionaries(keys, versions, min_size=1, max_size=40), st.data())
-def test_removing_is_as_if_it_had_never_been_there(entries, data):
+def test_removing_a_record_restores_the_previous_digest(entries, data):
     gone = data.draw(st.sampled_from(sorted(entries)))
     made = table(entries.items())
     made.remove(gone)
@@ -43,7 +43,7 @@ def test_removing_is_as_if_it_had_never_been_there(entries, data):
     st.data(),
     st.sampled_from([{"incarnation": 2**63 + 1}, {"counter": 10}, {"writer": b"another"}]),
 )
-def test_whatever_changes_of_one_version_changes_the_root_and_one_bucket(entries, data, change):
+def test_version_change_alters_the_root_digest_and_exactly_one_bucket(entries, data, change):
     key = data.draw(st.sampled_from(sorted(entries)))
     before, after = table(entries.items()), table(entries.items())
     after.put(key, entries[key]._replace(**change))
@@ -54,7 +54,7 @@ def test_whatever_changes_of_one_version_changes_the_root_and_one_bucket(entries
     assert differ == [bucket_of(key, count)]
 
 
-def test_another_secret_gives_another_digest():
+def test_digest_depends_on_the_cluster_secret():
     key, version = Key(1, bytes(16)), Version(1, 0, bytes(16))
     other = DigestTable(b"t" * 32)
     other.put(key, version)
@@ -62,7 +62,7 @@ def test_another_secret_gives_another_digest():
 
 
 @given(st.integers(0, 2**32), st.sampled_from([1, 2, 4, 8, 64, 256]))
-def test_buckets_of_any_count_are_the_same_whatever_count_is_kept(seed, count):
+def test_bucket_hashes_are_independent_of_the_internal_bucket_count(seed, count):
     random = Random(seed)
     entries = {
         Key(random.randrange(1, 6), random.randbytes(16)): Version(n, 0, bytes(16)) for n in range(300)
@@ -80,7 +80,7 @@ def test_buckets_of_any_count_are_the_same_whatever_count_is_kept(seed, count):
 
 
 @pytest.mark.long
-def test_growing_costs_each_item_a_few_buckets_and_at_every_moment_the_table_is_right():
+def test_digest_table_grows_incrementally_and_stays_correct():
     made, random = DigestTable(SECRET), Random(1)
     split, entries = [0], {}
     plain = made._split
@@ -111,7 +111,7 @@ def test_growing_costs_each_item_a_few_buckets_and_at_every_moment_the_table_is_
     assert max(split) < 2 * SPLITS_A_PUT * 10 * BUCKET_ITEMS, "a few buckets, however many there are"
 
 
-def test_the_digest_of_an_item_is_fixed_for_all_versions():
+def test_record_digest_is_stable_across_releases():
     made = table([(Key(4, b"i" * 16), Version(1, 2, b"w" * 16))])
     made.remove(Key(4, b"?" * 16))
     assert made.root.hex() == "a7df710301c6787a4194e2edff0f36e2"
@@ -123,12 +123,12 @@ def spread_out(count):
     return [(Key(3, bytes([n * 37 % 256]) * 16), Version(1, 0, bytes(16))) for n in range(count)]
 
 
-def test_buckets_double_above_sixteen_items_each_up_to_what_a_message_can_name(monkeypatch):
+def test_bucket_count_doubles_above_sixteen_records_per_bucket_up_to_a_limit(monkeypatch):
     monkeypatch.setattr(digest, "MAX_BUCKETS", 8)
     assert [table(spread_out(n)).count for n in (16, 17, 32, 33, 65, 66, 200)] == [1, 2, 2, 4, 4, 8, 8]
 
 
-def test_a_split_that_has_begun_is_finished_without_what_was_removed_meanwhile():
+def test_records_removed_during_a_bucket_split_stay_removed():
     entries = spread_out(65)
     made = table(entries)
     for key, _ in entries[5:]:
@@ -138,13 +138,13 @@ def test_a_split_that_has_begun_is_finished_without_what_was_removed_meanwhile()
     assert [*made.keys_in(range(8), 8)] == [key for key, _ in entries[:5]]
 
 
-def test_no_item_is_looked_at_for_the_hashes_of_as_many_buckets_or_fewer(monkeypatch):
+def test_hashes_for_equal_or_fewer_buckets_need_no_record_scan(monkeypatch):
     made = table(spread_out(40))
     monkeypatch.delattr(digest, "bucket_of")
     assert [len(made.hashes(count)) for count in (4, 2)] == [32, 16]
 
 
-def test_what_changes_while_buckets_are_split_counts_in_their_halves():
+def test_record_changed_during_a_bucket_split_is_hashed_correctly():
     entries = spread_out(65)
     made, changed = table(entries), (entries[1][0], Version(2, 0, bytes(16)))
     made.put(*changed)

@@ -19,7 +19,7 @@ def endpoint(network, host):
 
 
 @given(st.lists(placed | gone, max_size=60))
-def test_whatever_comes_moves_and_goes_the_index_says_what_a_walk_would(steps):
+def test_endpoint_index_matches_a_full_scan_after_random_changes(steps):
     roster, plain = EndpointIndex(), {}
     for id_, *where in steps:
         if len(where) == 2:
@@ -43,7 +43,7 @@ def test_whatever_comes_moves_and_goes_the_index_says_what_a_walk_would(steps):
     assert bool(roster._index) == bool(roster._networks) == bool(plain), "what has emptied is not kept"
 
 
-def test_a_copy_is_a_plain_dict_and_stays_as_it_was():
+def test_copy_of_the_endpoint_index_is_an_independent_dict():
     roster = EndpointIndex()
     roster[IDS[0]] = endpoint(NETWORKS[0], HOSTS[0])
     copy = roster.copy()

@@ -8,7 +8,7 @@ from meshd.errors import BadRequest
 from tests.unit.golden.material import ITEMS
 
 
-def test_labels_are_sorted_and_matched_as_a_whole():
+def test_labels_are_deduplicated_and_match_only_whole_values():
     found = labels.parse(["tier=", "example.com/app=web", "tier="])
     assert labels.to_mapping(found) == {"example.com/app": "web", "tier": ""}
     assert labels.matches(found, ["tier=", "example.com/app=web"])

@@ -41,7 +41,7 @@ def resolve(text, items):
     return next(item for item in items if item.id == found)
 
 
-def test_the_lower_id_keeps_the_name_and_others_show_enough_of_theirs():
+def test_duplicate_network_names_get_an_id_suffix_except_for_the_lowest_id():
     shown = display_names(ALL)
     assert shown == {
         BLUE.id: "blue",
@@ -69,24 +69,24 @@ def test_the_lower_id_keeps_the_name_and_others_show_enough_of_theirs():
         ("0123", BEEF),
     ],
 )
-def test_a_network_is_found_by_shown_name_or_beginning_of_its_id(text, item):
+def test_network_is_found_by_display_name_or_id_prefix(text, item):
     assert resolve(text, ALL) is item
 
 
-def test_a_name_of_hex_digits_wins_over_an_id():
+def test_hexadecimal_network_name_takes_precedence_over_an_id_prefix():
     other = net("beef", "green")
     assert resolve("beef", [*ALL, other]) is BEEF
     assert resolve("beef0", [*ALL, other]) is other
 
 
 @pytest.mark.parametrize("text", ["111", "grey", "", "1112", "blue~1111", "x" * 200])
-def test_what_is_no_network_is_not_found(text):
+def test_unknown_network_name_raises_not_found(text):
     with pytest.raises(NotFound) as caught:
         resolve(text, ALL)
     assert caught.value.what == f"no network {text[:80]!r}"
 
 
-def test_the_hint_names_what_comes_near():
+def test_unknown_network_error_suggests_similar_names():
     with pytest.raises(NotFound) as caught:
         resolve("rad", ALL)
     assert (caught.value.hint, caught.value.choices) == ("did you mean red?", ["red"])
@@ -95,14 +95,14 @@ def test_the_hint_names_what_comes_near():
     assert caught.value.hint == "list the networks with: meshctl network ls"
 
 
-def test_a_beginning_that_fits_several_names_them():
+def test_ambiguous_id_prefix_error_lists_the_matching_networks():
     with pytest.raises(Conflict) as caught:
         resolve("ab12", ALL)
     assert caught.value.what == "ab12 is ambiguous: it is a prefix of 2 network ids"
     assert caught.value.hint == "one of blue~ab120 (ab1200000000), blue~ab12f (ab12ff000000)"
 
 
-def test_a_host_is_meant_by_its_name_its_id_or_the_beginning_of_that():
+def test_host_is_found_by_name_id_or_id_prefix():
     one, two, three = (bytes.fromhex(text.ljust(32, "0")) for text in ("abcd1234", "abcd99", "0123"))
     names = {one: "host1", two: "twin", three: "twin"}
     assert matching_hosts("host1", names) == {one}
@@ -121,7 +121,7 @@ named = st.tuples(st.sampled_from(sorted(item.id for item in ALL)), st.sampled_f
 
 
 @given(st.lists(named, max_size=30))
-def test_a_catalog_finds_and_calls_networks_as_a_new_one_would(steps):
+def test_network_name_index_matches_a_rebuild_after_random_changes(steps):
     catalog, items = NetworkIndex(), {}
     for id_, name in steps:
         if name is None:
@@ -141,11 +141,11 @@ def test_a_catalog_finds_and_calls_networks_as_a_new_one_would(steps):
     assert not catalog.shared_names
 
 
-def test_a_host_that_is_called_by_anothers_id_does_not_hide_it():
+def test_host_name_equal_to_another_hosts_id_matches_both_hosts():
     one, other = b"1" * 16, b"2" * 16
     assert matching_hosts(one.hex(), {one: "host1", other: one.hex()}) == {one, other}
 
 
-def test_ids_that_begin_alike_are_shown_up_to_where_they_differ():
+def test_id_suffix_in_display_names_is_long_enough_to_be_unique():
     alike = [BLUE, net("abcdef01", "blue"), net("abcdef02", "blue"), net("ffff", "blue")]
     assert [*display_names(alike).values()] == ["blue", "blue~abcdef01", "blue~abcdef02", "blue~ffff"]

@@ -13,7 +13,7 @@ def endpoint(name, *aliases, network=NET, ips=(IP4, IP6)):
     return Endpoint(network, b"h" * 16, name, 2, ips, bytes(6), "eth0", aliases)
 
 
-def test_all_that_share_a_name_in_any_case_or_an_address_are_found_until_each_goes():
+def test_lookup_returns_all_endpoints_sharing_an_address_or_case_insensitive_name():
     names, endpoints = Names(), [endpoint("Web"), endpoint("db", "WEB", "web"), endpoint("web")]
     for id_, one in zip(IDS, endpoints, strict=True):
         names.put(id_, None, one)
@@ -24,7 +24,7 @@ def test_all_that_share_a_name_in_any_case_or_an_address_are_found_until_each_go
     assert names.named(NET, "web") == names.named(NET, "db") == names.at(NET, IP6) == ()
 
 
-def test_an_endpoint_that_changes_is_found_as_it_is_now():
+def test_name_and_address_lookups_follow_endpoint_changes():
     names, before = Names(), endpoint("web", "old")
     names.put(A, None, before)
     names.put(B, None, endpoint("db", ips=()))
@@ -33,7 +33,7 @@ def test_an_endpoint_that_changes_is_found_as_it_is_now():
     assert [names.at(NET, ip) for ip in (IP4, IP6)] == [(), (A,)]
 
 
-def test_nothing_is_kept_of_a_network_without_endpoints():
+def test_name_index_leaks_no_memory_after_the_last_endpoint_is_removed():
     names, one = Names(), endpoint("web", network=bytes(range(16)))
     before = sys.getrefcount(one.network)
     names.put(A, None, one)

@@ -34,13 +34,13 @@ def check(
     return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole, indirect=far)
 
 
-def test_nothing_is_wrong_where_all_paths_carry_what_the_networks_need():
+def test_sufficient_or_unknown_path_mtu_is_not_reported():
     assert check() == []
     assert check(paths=(None, None)) == [], "not measured is not wrong"
     assert check(mtus=(1500, 0, 0)) == [], "nor is not told"
 
 
-def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
+def test_low_path_mtu_is_reported_with_both_hosts_and_sizes():
     (found,) = check(paths=(1500, 1499))
     assert (found.kind, found.hosts, found.carried, found.needed) == (
         "narrow",
@@ -63,7 +63,7 @@ def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
         (1280, False, "recreate the network with --mtu 1230"),
     ],
 )
-def test_no_network_is_proposed_that_would_be_refused(carried, v6, remedy):
+def test_mtu_advice_proposes_only_valid_network_settings(carried, v6, remedy):
     (found,) = check(paths=(carried, 1500), networks=(network(v6=v6),))
     assert found.text.endswith(remedy)
 
@@ -76,7 +76,7 @@ def test_a_dsl_line_to_a_host_behind_nat_is_reported_only_if_it_drops_fragments(
     assert found.text.startswith("the path from host1 to host3 carries 1492 bytes, but network red needs")
 
 
-def test_an_encrypted_network_needs_room_for_wireguard_too():
+def test_path_mtu_check_includes_wireguard_overhead_for_encrypted_networks():
     encrypted = network("red", mtu=1370, options={"encrypted": "yes"})
     assert check(networks=(network(mtu=1400), encrypted)) == []
     (found,) = check(paths=(1499, 1500), networks=(network(mtu=1400), encrypted))
@@ -88,35 +88,35 @@ def test_an_encrypted_network_needs_room_for_wireguard_too():
     ("carried", "v6", "whole", "lost_above"),
     [(1400, False, (), 0), (1400, False, (B,), 1258), (1420, False, (B,), 0), (1400, True, (), 0)],
 )
-def test_ipv6_that_can_neither_shrink_nor_be_fragmented_is_reported(carried, v6, whole, lost_above):
+def test_ipv6_loss_is_reported_when_a_low_mtu_path_drops_fragments(carried, v6, whole, lost_above):
     encrypted = network("red", mtu=1300, v6=True, options={"encrypted": "yes"})
     (found,) = check(paths=(carried, 9000), networks=(network(), encrypted), v6=v6, whole=whole)
     assert (f"IPv6 packets of more than {lost_above} bytes are lost" in found.text) == bool(lost_above)
     assert ("network red" in found.text) == bool(lost_above)
 
 
-def test_vxlan_over_ipv6_loses_such_packets_even_if_the_path_carries_fragments():
+def test_ipv6_loss_is_reported_on_a_low_mtu_ipv6_underlay_despite_fragment_support():
     (found,) = check(paths=(1340, 9000), networks=(network(v6=True),), v6=True)
     assert "IPv6 packets of more than 1270 bytes are lost" in found.text
     assert found.text.endswith("--mtu 1270 and without IPv6")
 
 
-def test_over_ipv6_vxlan_takes_more():
+def test_ipv6_underlay_needs_twenty_more_bytes_of_path_mtu():
     (found,) = check(paths=(1519, 1520), v6=True)
     assert (found.hosts, found.needed) == (("host1", "host2"), 1520)
 
 
 @pytest.mark.parametrize("networks", [(), (network(mtu=1400),), (network(mtu=1500, driver="bridge"),)])
-def test_a_narrow_path_that_no_overlay_minds_is_no_alarm(networks):
+def test_low_path_mtu_is_not_reported_if_all_overlays_fit(networks):
     assert check(paths=(1450, 1450), networks=networks) == []
 
 
-def test_the_largest_network_counts():
+def test_path_mtu_is_checked_against_the_largest_network_mtu():
     (found,) = check(paths=(1490, 1500), networks=(BLUE, network("red", 1400), network("thin", 1300)))
     assert "network blue needs 1500" in found.text
 
 
-def test_underlays_that_differ_are_told_once_with_all_names():
+def test_differing_underlay_mtus_are_reported_once_with_all_hosts():
     (found,) = check(mtus=(9000, 1500, 1500))
     assert (found.kind, found.carried, found.needed) == ("differ", 1500, 9000)
     assert (
@@ -125,18 +125,18 @@ def test_underlays_that_differ_are_told_once_with_all_names():
     )
 
 
-def test_a_host_that_is_not_alive_is_not_compared():
+def test_mtu_check_ignores_hosts_that_are_not_alive():
     assert check(mtus=(9000, 1500, 9000), paths=(1400, 9000), alive=(A, C)) == []
 
 
-def test_of_many_differing_hosts_some_are_named_and_the_rest_counted():
+def test_mtu_mismatch_report_truncates_a_long_host_list():
     ids = [bytes([n]) * 16 for n in range(20)]
     hosts = {id_: HostFacts(f"h{n:02}", bytes(4), 1, 9000 if n else 1500) for n, id_ in enumerate(ids)}
     (found,) = mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
     assert found.text.endswith("h05 9000 and 14 more hosts also differ; set the same MTU on all hosts")
 
 
-def test_a_host_that_does_not_know_its_own_underlay_compares_nothing():
+def test_unknown_underlay_mtu_is_not_compared():
     assert check(mtus=(0, 1500, 9000)) == []
     for known in (A, B):
         assert (
@@ -145,7 +145,7 @@ def test_a_host_that_does_not_know_its_own_underlay_compares_nothing():
         )
 
 
-def test_findings_are_the_same_in_whatever_order_hosts_and_networks_are_known():
+def test_mtu_findings_are_independent_of_host_and_network_order():
     found = check(
         mtus=(1500, 9000, 1400), paths=(1400, 1300), alive=(C, B, A), networks=(BLUE, network("red"))
     )
@@ -157,5 +157,5 @@ def test_findings_are_the_same_in_whatever_order_hosts_and_networks_are_known():
     assert "network red needs" in found[1].text
 
 
-def test_each_narrow_path_advises_the_mtu_that_fits_all():
+def test_advised_mtu_fits_the_path_with_the_lowest_mtu():
     assert [each.text.split()[-1] for each in check(paths=(1400, 1300))] == ["1250", "1250"]

@@ -10,13 +10,13 @@ NAMESPACES = st.text("ab-", min_size=1, max_size=63)
 PODS = st.text("ab-.", min_size=1, max_size=253)
 
 
-def test_a_pod_is_named_after_itself_and_its_namespace():
+def test_pod_endpoint_name_contains_the_pod_name_and_namespace():
     assert pods.full_name("db-0", "shop") == "db-0.shop.pod"
     assert pods.namespace_of("wiki.example.org.bank.pod") == "bank"
 
 
 @pytest.mark.parametrize("name", ["web", "web.blue", "web.pod", "pod", ".shop.pod", "web..pod"])
-def test_other_endpoints_have_no_namespace(name):
+def test_non_pod_endpoint_has_no_kubernetes_namespace(name):
     assert pods.namespace_of(name) == ""
 
 
@@ -30,18 +30,18 @@ def test_other_endpoints_have_no_namespace(name):
         ("wiki.example.org", "bank", ("wiki.example.org",)),
     ],
 )
-def test_a_bare_name_means_a_pod_only_in_the_clients_namespace(name, namespace, expected):
+def test_short_pod_name_resolves_only_in_the_clients_namespace(name, namespace, expected):
     assert pods.candidates(name, namespace) == expected
 
 
 @given(PODS, NAMESPACES)
-def test_names_of_any_length_fit_and_are_found_in_both_spellings(pod, namespace):
+def test_pod_name_of_any_length_resolves_in_full_and_truncated_form(pod, namespace):
     name = pods.full_name(pod, namespace)
     assert len(name) <= pods.NAME_MAX_CHARS
     assert pods.candidates(f"{pod}.{namespace}.pod", "") == pods.candidates(name, "") == (name,)
 
 
-def test_long_names_that_differ_only_at_the_end_stay_apart():
+def test_long_pod_names_stay_distinct_after_truncation():
     names = {pods.full_name("p" * 80 + pod, "n" * 60 + space) for pod in "ab" for space in "ab"}
     assert len(names) == 4
     neighbour = pods.full_name("client", "n" * 60 + "a")

@@ -37,7 +37,7 @@ def used(backends, version=4):
     return [each.endpoint.name for each in backends if each.address(version)]
 
 
-def test_doubtful_backends_are_used_in_the_order_of_their_chances():
+def test_unready_backends_are_used_as_fallback_in_order_of_likely_health():
     left = [
         endpoint(1),
         endpoint(2, results=(SLOW, SLOW)),
@@ -57,17 +57,17 @@ def test_doubtful_backends_are_used_in_the_order_of_their_chances():
     assert used(decide(*left, **reach)) == []
 
 
-def test_of_two_failed_hosts_the_one_whose_backend_answers_is_used():
+def test_responding_backend_is_preferred_when_all_backend_hosts_have_failed():
     found = decide(endpoint(1, B), endpoint(2, C), failed={B, C}, silent={b"e1": Silence.BRIEF})
     assert used(found) == ["e2"]
 
 
 @pytest.mark.parametrize(("network", "expected"), [(PLAIN, ["e1", "e2"]), (ENCRYPTED, ["e1"])])
-def test_a_broken_path_concerns_only_the_networks_that_use_it(network, expected):
+def test_broken_tunnel_excludes_backends_only_on_encrypted_networks(network, expected):
     assert used(decide(endpoint(1), endpoint(2, B), network=network, broken={(B, True)})) == expected
 
 
-def test_each_ip_version_goes_to_the_backends_that_pass_its_check():
+def test_each_ip_version_uses_the_backends_that_pass_its_health_check():
     found = decide(
         endpoint(1), endpoint(2, results=(PASSING, FAILING)), endpoint(3, results=(FAILING, PASSING))
     )
@@ -76,12 +76,12 @@ def test_each_ip_version_goes_to_the_backends_that_pass_its_check():
     assert [found[1].flows_at(ip) for ip in ips(2)] == [Flows.KEEP, Flows.MOVE]
 
 
-def test_a_last_resort_serves_only_the_ip_version_that_has_no_ready_backend():
+def test_fallback_backend_serves_only_the_ip_version_without_a_ready_backend():
     found = decide(endpoint(1, results=(PASSING, FAILING)), endpoint(2, B), failed={B})
     assert (used(found, 4), used(found, 6)) == (["e1"], ["e2"])
 
 
-def test_passing_in_an_ip_version_that_the_service_lacks_does_not_make_a_backend_ready():
+def test_backend_healthy_only_in_an_unused_ip_version_is_not_ready():
     (found,) = decide(endpoint(1, results=(FAILING, PASSING)), service=replace(WEB, ips=WEB.ips[:1]))
     assert (found.state, found.active) == ("unhealthy", False)
 
@@ -113,7 +113,7 @@ def test_open_connections_are_reset_only_if_the_backend_is_gone(fields, reach, b
     assert decide(backend, **reach)[0].flows_at(backend.ips[0]) == alone
 
 
-def test_dns_prefers_reachable_replicas_and_never_returns_an_ended_one():
+def test_dns_prefers_reachable_replicas_and_omits_those_without_an_interface():
     left = [endpoint(1), endpoint(2, C), endpoint(3, link="down"), endpoint(4, B), endpoint(5, link="gone")]
     reach = Reach(failed={B}, broken={(C, False)})
     for _ in range(4):

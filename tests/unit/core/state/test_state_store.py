@@ -64,7 +64,7 @@ def member(incarnation, rank):
     return Item(Kind.MEMBER, OTHER, Version(incarnation, rank, FACTS.session), FACTS)
 
 
-def test_the_higher_version_wins_whatever_the_order():
+def test_higher_record_version_wins_in_any_merge_order():
     claims = [member(1, Rank.ALIVE), member(1, Rank.FAILED), member(10, Rank.FAILED), member(2, Rank.ALIVE)]
     for order in permutations(claims):
         s = store()
@@ -75,7 +75,7 @@ def test_the_higher_version_wins_whatever_the_order():
         )
 
 
-def test_merging_the_same_item_again_changes_nothing():
+def test_merging_a_record_twice_changes_nothing():
     s = store()
     assert len(s.merge(endpoint(1))) == 1
     digest = s.digest
@@ -104,7 +104,7 @@ def _unambiguous(batch):
 
 
 @given(st.lists(items, max_size=25), st.randoms())
-def test_any_order_any_repetition_ends_in_the_same_state(batch, random):
+def test_stores_converge_despite_reordered_and_duplicated_records(batch, random):
     batch = _unambiguous(batch)
     again = batch + random.sample(batch, len(batch) // 2)
     random.shuffle(again)
@@ -117,7 +117,7 @@ def test_any_order_any_repetition_ends_in_the_same_state(batch, random):
     assert set(map(repr, one.everything())) == set(map(repr, two.everything()))
 
 
-def test_a_floor_drops_what_is_at_or_below_it_and_nothing_else():
+def test_sequence_floor_drops_only_the_records_at_or_below_it():
     s = store()
     for item in (
         endpoint(1),
@@ -131,7 +131,7 @@ def test_a_floor_drops_what_is_at_or_below_it_and_nothing_else():
     assert s.get(Kind.ENDPOINT, (3).to_bytes(16, "big")) is not None
 
 
-def test_what_a_forgotten_host_wrote_of_endpoints_goes_and_does_not_come_back():
+def test_endpoints_of_a_forgotten_host_are_dropped_permanently():
     s = store()
     for item in (endpoint(1, origin=OTHER), endpoint(2)):
         s.merge(item)
@@ -141,7 +141,7 @@ def test_what_a_forgotten_host_wrote_of_endpoints_goes_and_does_not_come_back():
     assert [*s.live(Kind.ENDPOINT)] == [endpoint(2)]
 
 
-def test_the_next_write_is_above_all_that_was_heard_in_whatever_order():
+def test_own_sequence_number_is_the_highest_seen_in_any_record():
     one = store()
     for seq in (9, 5):
         one.merge(endpoint(seq, seq=seq))
@@ -150,7 +150,7 @@ def test_the_next_write_is_above_all_that_was_heard_in_whatever_order():
     assert one.own_sequence(ME) == 12
 
 
-def test_a_void_item_that_arrives_late_is_not_resurrected():
+def test_late_record_below_the_sequence_floor_is_ignored():
     s = store()
     s.merge(host(floor=5, counter=1))
     assert s.is_void(endpoint(4))
@@ -158,7 +158,7 @@ def test_a_void_item_that_arrives_late_is_not_resurrected():
     assert s.merge(endpoint(6)) != []
 
 
-def test_collecting_keeps_what_lives_and_drops_every_tombstone_everywhere():
+def test_garbage_collection_keeps_live_endpoints_and_drops_tombstones_on_all_hosts():
     mine, theirs = store(), store()
     mine.merge(host(floor=0, counter=0))
     alive = [endpoint(n) for n in range(1, 4)]
@@ -180,7 +180,7 @@ def test_collecting_keeps_what_lives_and_drops_every_tombstone_everywhere():
     assert mine.collect(ME) == []
 
 
-def test_what_a_host_back_after_months_says_of_an_endpoint_that_moved_on_since_stays_void():
+def test_stale_record_of_a_moved_endpoint_is_ignored_after_garbage_collection():
     """Its former host's floor never rose, its last host's says nothing of what the former one wrote."""
     first = endpoint(1, origin=OTHER)
     s = store()
@@ -200,7 +200,7 @@ def test_what_a_host_back_after_months_says_of_an_endpoint_that_moved_on_since_s
     assert not [*s.live(Kind.ENDPOINT)]
 
 
-def test_an_endpoint_that_moved_on_is_no_more_its_former_hosts_to_write_or_drop():
+def test_former_host_neither_rewrites_nor_drops_a_moved_endpoint():
     s = store()
     s.merge(host(floor=0, counter=0))
     for item in (endpoint(1), endpoint(1, origin=OTHER, counter=MOVED)):
@@ -212,7 +212,7 @@ def test_an_endpoint_that_moved_on_is_no_more_its_former_hosts_to_write_or_drop(
     assert len(s.merge(host(floor=1, counter=1))) == 1, "its own record alone"
 
 
-def test_the_floor_is_raised_only_after_what_lives_was_written_above_it():
+def test_sequence_floor_rises_only_after_live_endpoints_are_rewritten():
     """In one go, a host that missed the first of the two datagrams would take down what lives."""
     s = store()
     s.merge(host(floor=0, counter=0))
@@ -231,7 +231,7 @@ def test_the_floor_is_raised_only_after_what_lives_was_written_above_it():
     assert {item.id[-2:] for item in s.all(Kind.ENDPOINT)} == {b"\x00\x01", b"\x01\xf4"}
 
 
-def test_churn_does_not_keep_the_floor_from_rising():
+def test_tombstone_count_stays_bounded_under_endpoint_churn():
     s = store()
     s.merge(host(floor=0, counter=0))
     number, most = 0, 0
@@ -248,7 +248,7 @@ def test_churn_does_not_keep_the_floor_from_rising():
     assert most < 4 * TOMBSTONES_MIN
 
 
-def test_few_tombstones_are_not_worth_a_rewrite():
+def test_few_tombstones_do_not_trigger_garbage_collection():
     s = store()
     s.merge(host(floor=0, counter=0))
     for n in range(TOMBSTONES_MIN):
@@ -256,7 +256,7 @@ def test_few_tombstones_are_not_worth_a_rewrite():
     assert s.collect(ME) == []
 
 
-def test_local_items_are_not_in_the_digest_and_can_be_forgotten():
+def test_host_local_record_is_outside_the_digest_and_can_be_dropped():
     s = store()
     empty = s.digest
     body = Attachment(
@@ -269,7 +269,7 @@ def test_local_items_are_not_in_the_digest_and_can_be_forgotten():
     assert s.get(Kind.ATTACHMENT, NET) is None
 
 
-def test_a_gossiped_item_cannot_be_forgotten():
+def test_dropping_a_gossiped_record_raises_an_error():
     s = store()
     s.merge(endpoint(1))
     try:
@@ -280,7 +280,7 @@ def test_a_gossiped_item_cannot_be_forgotten():
         raise AssertionError("gossiped items die, they are never dropped")
 
 
-def test_a_changed_body_under_an_old_version_is_not_taken():
+def test_changed_record_with_the_same_version_is_ignored():
     s = store()
     s.merge(endpoint(1))
     other = msgspec.structs.replace(endpoint(1), body=msgspec.structs.replace(endpoint(1).body, name="other"))
@@ -293,7 +293,7 @@ local_steps = st.lists(
 
 
 @given(local_steps)
-def test_which_local_endpoints_have_ended_is_known_without_a_walk(steps):
+def test_local_tombstone_index_matches_a_full_scan(steps):
     s = store()
     for number, counter, what in steps:
         if what == "drop":
@@ -305,14 +305,14 @@ def test_which_local_endpoints_have_ended_is_known_without_a_walk(steps):
         assert s.local_tombstones() == dead
 
 
-def test_a_bridge_network_is_local_too():
+def test_bridge_network_record_is_host_local():
     s = store()
     item = Item(Kind.LOCAL_NETWORK, NET, Version(0, 0, ME), Removed("lan"), dead=True)
     s.merge(item)
     assert (s.digest, s.drop(item.key)) == (store().digest, item)
 
 
-def test_an_ended_local_endpoint_is_remembered_when_its_attachment_is_dropped():
+def test_local_tombstone_survives_dropping_its_attachment():
     s = store()
     ended = msgspec.structs.replace(endpoint(1, dead=True), kind=Kind.LOCAL_ENDPOINT)
     s.merge(ended)
@@ -331,11 +331,11 @@ def written(letters, *more):
 
 
 @pytest.mark.parametrize("letters", ["LM" + "D" * 64, "L" * 70 + "D" * 70, "D" * 70 + "L" * 70], ids=len)
-def test_tombstones_stay_until_they_are_more_than_64_and_than_what_must_be_kept(letters):
+def test_tombstones_are_collected_only_above_64_and_the_live_record_count(letters):
     assert written(letters, host(0, 0)).collect(ME) == []
 
 
-def test_only_what_is_kept_below_the_last_tombstone_is_written_anew():
+def test_garbage_collection_rewrites_only_records_older_than_the_last_tombstone():
     assert written("LDM" + "D" * 64 + "L", host(0, 0)).collect(ME) == [
         endpoint(1, counter=1, seq=69),
         endpoint(3, counter=MOVED + 1, dead=True, seq=70),
@@ -343,12 +343,12 @@ def test_only_what_is_kept_below_the_last_tombstone_is_written_anew():
 
 
 @pytest.mark.parametrize("above", ["", "L"])
-def test_the_floor_rises_to_the_last_tombstone_in_the_hosts_own_record(above):
+def test_garbage_collection_raises_the_sequence_floor_to_the_last_tombstone(above):
     raised = msgspec.structs.replace(host(65, 4), version=Version(65, 4, ME))
     assert written("D" * 65 + above, host(0, 3)).collect(ME) == [raised]
     assert written("D" * 65 + above).collect(ME) == [], "it has none yet"
 
 
-def test_the_floor_stays_below_the_oldest_endpoint_that_lives_whatever_its_id():
+def test_sequence_floor_stays_below_the_oldest_live_endpoint():
     (raised,) = written("D" * 65 + "LL", host(0, 0), endpoint(0, seq=70)).collect(ME)
     assert raised.body.floor == 65

@@ -59,7 +59,7 @@ class World:
         return choose(self.space, self.book, self.usage, me, now, name_of=NAMES, **args)
 
 
-def test_the_lowest_address_that_was_never_used_comes_first():
+def test_lowest_never_used_address_is_allocated_first():
     world = World()
     assert world.choose() == 2
     world.use(2, 3)
@@ -67,7 +67,7 @@ def test_the_lowest_address_that_was_never_used_comes_first():
     assert world.choose() == 4
 
 
-def test_then_the_least_recently_released_that_has_cooled():
+def test_least_recently_released_address_is_reused_after_its_cooldown():
     world = World()
     world.use(*range(2, 15))
     world.release(9, 700.0)
@@ -78,7 +78,7 @@ def test_then_the_least_recently_released_that_has_cooled():
     assert world.choose() == 5
 
 
-def test_a_cooling_address_is_the_last_resort_after_every_owner_was_tried():
+def test_address_in_cooldown_is_reused_only_after_asking_all_block_owners():
     world = World((8, 8, B))
     world.use(*range(2, 8))
     world.release(6, 990.0)
@@ -101,7 +101,7 @@ def test_reserved_and_excluded_addresses_are_never_chosen():
         world.choose()
 
 
-def test_an_excluded_address_stays_out_even_after_it_was_released():
+def test_excluded_address_is_not_allocated_even_after_its_release():
     world = World(exclude=("10.1.0.2",))
     world.use(*range(3, 15))
     world.release(2, 0.0)
@@ -109,20 +109,20 @@ def test_an_excluded_address_stays_out_even_after_it_was_released():
         world.choose()
 
 
-def test_automatic_choice_keeps_to_the_ip_range_and_an_explicit_one_need_not():
+def test_ip_range_limits_automatic_allocation_but_not_requested_addresses():
     world = World(ip_range=("10.1.0.8/30",))
     assert world.choose() == 8
     assert world.choose(want=3) == 3
 
 
-def test_space_that_cannot_be_handed_on_is_used_first():
+def test_addresses_from_non_transferable_blocks_are_allocated_first():
     world = World((4, 2, C), (8, 4, B))
     twice = world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
     world.book.confirm(twice)
     assert world.choose(C) == 8
 
 
-def test_space_that_came_back_is_as_it_was_before():
+def test_block_returned_to_its_donor_gets_no_allocation_priority():
     world = World((8, 4, B))
     world.hand(8, 2, A, B, world.book.held_by(NET, B)[0][0])
     assert world.choose() == 2
@@ -141,12 +141,12 @@ def test_space_whose_confirmers_have_not_spoken_is_not_used_and_not_asked_for_el
     assert world.choose(C, want=9) == 9
 
 
-def test_own_space_alone_is_chosen_from():
+def test_each_host_allocates_only_from_its_own_address_blocks():
     world = World((8, 4, B), (12, 4, C))
     assert [world.choose(me) for me in (A, B, C)] == [2, 8, 12]
 
 
-def test_a_host_without_space_is_told_whom_to_ask_most_free_first():
+def test_host_without_addresses_asks_the_owner_with_most_free_addresses_first():
     world = World((4, 2, B), (8, 8, C))
     world.use(8, 9, 10)
     with pytest.raises(NeedBlock) as caught:
@@ -167,7 +167,7 @@ def test_a_provisional_block_is_used_only_when_no_other_owner_is_left_to_ask():
     assert world.choose(B, tried={A}) == 8
 
 
-def test_an_owner_at_the_end_of_a_chain_is_asked_last():
+def test_owner_of_only_non_transferable_blocks_is_asked_for_addresses_last():
     world = World((8, 4, B))
     world.hand(8, 4, C, B, world.book.held_by(NET, B)[0][0])
     with pytest.raises(NeedBlock) as caught:
@@ -184,7 +184,7 @@ def test_an_owner_at_the_end_of_a_chain_is_asked_last():
     )
 
 
-def test_a_long_list_of_owners_is_cut_short():
+def test_allocation_error_lists_only_three_unreachable_block_owners():
     world = World((4, 1, B), (5, 1, C), (6, 1, D), (7, 1, b"E" * 16))
     with pytest.raises(Unavailable) as caught:
         choose(world.space, world.book, world.usage, b"F" * 16, 0.0, tried={A, B, C, D, b"E" * 16})
@@ -194,7 +194,7 @@ def test_a_long_list_of_owners_is_cut_short():
     )
 
 
-def test_a_full_network_says_so():
+def test_allocation_in_a_full_network_fails_with_the_address_count():
     world = World()
     world.use(*range(2, 15))
     with pytest.raises(Unavailable) as caught:
@@ -202,21 +202,21 @@ def test_a_full_network_says_so():
     assert caught.value.what == "network blue is full: all 13 addresses are in use"
 
 
-def test_before_the_first_grant_has_arrived_nobody_is_known_to_own_anything():
+def test_allocation_fails_until_the_first_address_grant_arrives():
     world = World()
     for args in ({}, {"want": 9}):
         with pytest.raises(Unavailable, match=r"the owners? of .* not known yet"):
             choose(world.space, GrantBook(), world.usage, A, 0.0, **args)
 
 
-def test_an_explicit_address_in_own_space_is_taken_even_while_it_cools():
+def test_requested_address_is_allocated_even_during_its_cooldown():
     world = World()
     world.use(9)
     world.release(9, 999.0)
     assert world.choose(want=9) == 9
 
 
-def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
+def test_requested_address_in_a_peers_block_needs_a_single_address_transfer():
     with pytest.raises(NeedBlock) as caught:
         World((8, 8, B)).choose(want=9)
     assert (caught.value.owners, caught.value.size) == ([B], 1)
@@ -251,7 +251,7 @@ def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
         ),
     ],
 )
-def test_an_explicit_address_that_cannot_be_had_says_why(want, error, line):
+def test_unavailable_requested_address_is_refused_with_the_reason(want, error, line):
     world = World((8, 4, B), (12, 2, C), (12, 4, D), exclude=("10.1.0.3",))
     world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
     world.use(4)
@@ -262,7 +262,7 @@ def test_an_explicit_address_that_cannot_be_had_says_why(want, error, line):
     assert not isinstance(caught.value, NeedBlock)
 
 
-def test_quarantined_space_is_chosen_by_nobody():
+def test_no_host_allocates_from_a_quarantined_address_block():
     world = World((8, 8, B), (8, 8, C))
     for me in (B, C):
         with pytest.raises(NeedBlock) as caught:
@@ -274,7 +274,7 @@ def test_quarantined_space_is_chosen_by_nobody():
     ("used", "released", "expected"),
     [((8,), (), False), ((8, 9, 10), (), False), ((8, 9, 10, 11), (), True), ((8, 9, 10), (11,), True)],
 )
-def test_low_water_is_a_quarter_of_own_space_with_cooling_counted_as_taken(used, released, expected):
+def test_addresses_run_low_below_a_quarter_free_counting_cooldown_as_used(used, released, expected):
     world = World((8, 4, B))
     world.use(*used)
     for index in released:
@@ -282,20 +282,20 @@ def test_low_water_is_a_quarter_of_own_space_with_cooling_counted_as_taken(used,
     assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
 
 
-def test_a_host_with_no_automatic_space_is_at_low_water():
+def test_host_without_addresses_in_the_ip_range_is_running_low():
     world = World((8, 4, B), ip_range=("10.1.0.0/29",))
     assert is_running_low(world.space, world.book, world.usage, B, 0.0)
     assert is_running_low(world.space, world.book, world.usage, D, 0.0)
 
 
-def test_reserved_addresses_are_neither_free_nor_taken():
+def test_low_address_check_ignores_reserved_addresses():
     world = World((14, 2, B))  # 15 is the broadcast address
     assert not is_running_low(world.space, world.book, world.usage, B, 0.0)
     world.use(14)
     assert is_running_low(world.space, world.book, world.usage, B, 0.0)
 
 
-def test_holdings_and_blocks_add_up():
+def test_free_addresses_are_counted_per_owner_and_per_block():
     world = World((4, 4, B), (8, 8, C))
     world.use(2, 4, 5, 9)
     assert free_space_by_owner(world.space, world.book, world.usage) == [
@@ -310,7 +310,7 @@ def test_holdings_and_blocks_add_up():
     ]
 
 
-def test_blocks_that_are_no_prefix_are_cut_into_prefixes_and_quarantine_has_no_owner():
+def test_block_list_splits_ranges_into_prefixes_and_shows_quarantine_without_owner():
     world = World((9, 1, B), (12, 2, C), (12, 4, D))
     assert blocks_view(world.space, world.book, world.usage) == [
         BlockView("10.1.0.0/29", A, 6),
@@ -322,7 +322,7 @@ def test_blocks_that_are_no_prefix_are_cut_into_prefixes_and_quarantine_has_no_o
     ]
 
 
-def test_the_first_address_of_a_block_is_used_again_and_a_neighbours_is_not():
+def test_released_address_is_reused_only_within_the_hosts_own_block():
     world = World((8, 2, B))
     world.use(9)
     for at, index in enumerate((7, 10, 8)):
@@ -337,12 +337,12 @@ def test_unconfirmed_space_outside_the_range_is_not_waited_for():
         world.choose(C)
 
 
-def test_an_address_names_its_own_quarantine_and_not_the_one_before():
+def test_quarantine_error_names_the_hosts_that_claim_the_requested_address():
     with pytest.raises(Unavailable, match=r"quarantined: .* host4"):
         World((8, 1, B), (8, 1, C), (9, 1, B), (9, 1, D)).choose(want=9)
 
 
-def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
+def test_block_list_omits_split_addresses_and_merges_adjacent_blocks():
     world = World((8, 2, B), (10, 2, B), (12, 2, pseudo_network_id(NET)), (14, 2, B))
     assert free_space_by_owner(world.space, world.book, world.usage) == [
         FreeSpace(A, 6, 6),
@@ -355,7 +355,7 @@ def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
     ]
 
 
-def test_owners_are_ordered_by_what_they_can_give_then_by_what_they_have_then_by_id():
+def test_block_owners_are_sorted_by_transferable_then_free_addresses_then_id():
     world = World((3, 1, D), (4, 1, C), (5, 11, B))
     world.hand(8, 8, b"E" * 16, B, world.book.held_by(NET, B)[0][0])
     world.use(2)
@@ -376,7 +376,7 @@ def test_owners_are_ordered_by_what_they_can_give_then_by_what_they_have_then_by
         ((9, 10), {12: 990.0, 14: 990.0, 11: 990.0, 2: 990.0}, True),
     ],
 )
-def test_low_water_counts_no_address_twice_nor_one_that_has_cooled_or_is_excluded(used, released, expected):
+def test_low_address_check_skips_duplicates_exclusions_and_expired_cooldowns(used, released, expected):
     world = World((8, 5, B), exclude=("10.1.0.8", "10.1.0.13"))
     for index, at in released.items():
         world.release(index, at)
@@ -384,13 +384,13 @@ def test_low_water_counts_no_address_twice_nor_one_that_has_cooled_or_is_exclude
     assert is_running_low(world.space, world.book, world.usage, B, 1000.0) is expected
 
 
-def test_a_fifth_of_own_space_is_low_water():
+def test_host_with_a_fifth_of_its_addresses_free_is_running_low():
     world = World((8, 5, B))
     world.use(8, 9, 10, 11)
     assert is_running_low(world.space, world.book, world.usage, B, 0.0)
 
 
-def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
+def test_requested_address_conflicts_while_any_other_endpoint_holds_it():
     world = World()
     for holder in (B, C):
         world.usage.reserve(NET, 9, holder)
@@ -399,20 +399,20 @@ def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
     assert world.choose(want=9, mine={B, C}) == 9
 
 
-def test_an_address_of_any_own_block_is_used_again():
+def test_released_addresses_are_reused_from_all_of_a_hosts_blocks():
     world = World((4, 1, B), (8, 1, B))
     world.release(4, 5.0)
     world.release(8, 0.0)
     assert world.choose(B) == 8
 
 
-def test_what_cannot_be_handed_on_counts_as_free_beside_what_can():
+def test_free_address_count_includes_non_transferable_blocks():
     world = World((4, 2, B), (8, 4, C))
     world.hand(4, 2, C, B, world.book.held_by(NET, B)[0][0])
     assert FreeSpace(C, 6, 4) in free_space_by_owner(world.space, world.book, world.usage)
 
 
-def test_low_water_counts_over_all_own_blocks():
+def test_low_address_check_covers_all_of_a_hosts_blocks():
     world = World((4, 3, B), (8, 3, B), exclude=("10.1.0.4", "10.1.0.8"))
     world.use(4, 8, 9)
     for index in (10, 14, 13, 5):

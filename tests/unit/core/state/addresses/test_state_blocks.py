@@ -38,7 +38,7 @@ def hosts(count):
     return [bytes([n, 1]) * 8 for n in range(count)]
 
 
-def test_genesis_gives_the_pool_to_the_creator_and_names_two_other_live_hosts():
+def test_root_grant_gives_the_creator_all_addresses_and_names_two_successors():
     grant = genesis(NET, 256, A, [A, B, C, D]).body
     assert (grant.start, grant.size, grant.owner, grant.donor, grant.parent) == (0, 256, A, A, NO_PARENT)
     assert len(set(grant.successors)) == 2
@@ -46,11 +46,11 @@ def test_genesis_gives_the_pool_to_the_creator_and_names_two_other_live_hosts():
     assert grant.successors == genesis(NET, 256, A, [D, C, B, A, B]).body.successors
 
 
-def test_a_lone_creator_has_no_successors():
+def test_network_created_on_the_only_host_has_no_successors():
     assert genesis(NET, 256, A, [A]).body.successors == ()
 
 
-def test_successors_differ_between_networks():
+def test_successor_hosts_differ_between_networks():
     drawn = {genesis(bytes([n]) * 16, 256, A, hosts(20)).body.successors for n in range(20)}
     assert len(drawn) > 10
 
@@ -68,7 +68,7 @@ def test_successors_differ_between_networks():
         ("10.1.0.0/20", {}, 0, []),
     ],
 )
-def test_half_the_range_is_dealt_in_equal_aligned_chunks(cidr, fields, others, expected):
+def test_half_of_a_new_subnet_is_distributed_in_equal_aligned_blocks(cidr, fields, others, expected):
     first = genesis(NET, space(cidr).size, A, [A])
     dealt = distribute_initial_blocks(first, space(cidr, **fields), [A, *hosts(others)])
     assert [(start, size) for _, start, size in spans(dealt)] == expected
@@ -80,7 +80,7 @@ def test_half_the_range_is_dealt_in_equal_aligned_chunks(cidr, fields, others, e
 
 
 @given(st.integers(2, 16), st.integers(0, 300))
-def test_a_deal_never_exceeds_half_and_never_overlaps(bits, count):
+def test_initial_blocks_never_overlap_or_exceed_half_the_subnet(bits, count):
     subnet = space(f"10.1.0.0/{32 - bits}")
     first = genesis(NET, subnet.size, A, [])
     dealt = distribute_initial_blocks(first, subnet, hosts(min(count, 256)))
@@ -94,11 +94,11 @@ def test_a_deal_never_exceeds_half_and_never_overlaps(bits, count):
     ("cidr", "live", "size"),
     [("10.1.0.0/16", 3, 64), ("10.1.0.0/20", 3, 64), ("10.1.0.0/24", 3, 8), ("10.1.0.0/29", 3, 1), ("10.1.0.0/20", 0, 64)],
 )  # fmt: skip
-def test_a_first_block_is_a_share_of_the_pool_and_at_most_a_26(cidr, live, size):
+def test_first_block_size_scales_with_the_subnet_up_to_64_addresses(cidr, live, size):
     assert block_size(GrantBook(), space(cidr), B, live) == size
 
 
-def test_blocks_double_with_demand_and_single_addresses_are_no_demand():
+def test_block_size_doubles_with_each_request_ignoring_single_address_transfers():
     subnet, book = space("10.1.0.0/16"), book_of(genesis(NET, 65536, A, []))
     given_ = []
     busy = set()
@@ -111,7 +111,7 @@ def test_blocks_double_with_demand_and_single_addresses_are_no_demand():
     assert given_ == [64, 128, 256, 512]
 
 
-def test_an_owner_keeps_at_least_half_of_what_it_has_free():
+def test_transferred_block_size_is_limited_by_free_addresses_and_requested_size():
     subnet, book = space("10.1.0.0/28"), book_of(genesis(NET, 16, A, []))
     book.add(grant_item(Grant(NET, 8, 8, B, A, genesis(NET, 16, A, []).id)))
     (item,) = transfer(book, subnet, B, C, size=8, busy=(), live=1)
@@ -120,7 +120,7 @@ def test_an_owner_keeps_at_least_half_of_what_it_has_free():
     assert item.body.size == 1
 
 
-def test_an_owner_of_a_small_rest_keeps_half_of_it_though_the_pool_would_give_more():
+def test_donor_with_few_addresses_transfers_only_half_of_them():
     subnet, root = space("10.1.0.0/20"), genesis(NET, 4096, A, [])
     book = book_of(root, grant_item(Grant(NET, 1024, 16, B, A, root.id)))
     assert block_size(book, subnet, C, 1) > 16
@@ -128,20 +128,20 @@ def test_an_owner_of_a_small_rest_keeps_half_of_it_though_the_pool_would_give_mo
     assert item.body.size == 8
 
 
-def test_the_last_free_address_is_handed_on():
+def test_donor_transfers_even_its_last_free_address():
     subnet, book = space("10.1.0.0/29"), book_of(genesis(NET, 8, A, []))
     (item,) = transfer(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
     assert spans([item]) == [(B, 5, 1)]
 
 
-def test_a_block_is_cut_around_used_addresses_from_the_tightest_gap():
+def test_transferred_block_comes_from_the_smallest_gap_between_used_addresses():
     subnet, book = space("10.1.0.0/24"), book_of(genesis(NET, 256, A, []))
     busy = {index for index in range(256) if not (32 <= index < 42 or 128 <= index < 200)}
     (item,) = transfer(book, subnet, A, B, busy=busy, live=4)
     assert spans([item]) == [(B, 32, 8)]
 
 
-def test_a_block_comes_from_within_the_ip_range():
+def test_transferred_block_lies_within_the_ip_range():
     subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
     (item,) = transfer(book, subnet, A, B, busy=(), live=1)
     assert spans([item]) == [(B, 120, 8)]
@@ -150,7 +150,7 @@ def test_a_block_comes_from_within_the_ip_range():
 
 
 @given(st.sets(st.integers(0, 63)), st.integers(1, 9), st.integers(0, 64))
-def test_a_hand_on_is_aligned_and_never_holds_a_busy_or_reserved_index(busy, live, size):
+def test_transferred_block_is_aligned_and_has_no_used_or_reserved_address(busy, live, size):
     subnet, book = space("10.1.0.0/26"), book_of(genesis(NET, 64, A, []))
     free = set(range(64)) - busy - set(subnet.reserved)
     try:
@@ -168,7 +168,7 @@ def test_a_hand_on_is_aligned_and_never_holds_a_busy_or_reserved_index(busy, liv
     assert book.owner_of(NET, grant.start) == B
 
 
-def test_asked_again_the_same_unused_block_is_named_again():
+def test_repeated_block_request_returns_the_same_unused_block():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
     first = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first[0])
@@ -177,7 +177,7 @@ def test_asked_again_the_same_unused_block_is_named_again():
     assert transfer(book, subnet, A, C, busy=(), live=3) != first
 
 
-def test_a_block_whose_receiver_has_handed_some_on_is_not_named_again():
+def test_repeated_block_request_skips_a_block_that_was_partly_transferred_again():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
     (first,) = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first)
@@ -186,7 +186,7 @@ def test_a_block_whose_receiver_has_handed_some_on_is_not_named_again():
     assert transfer(book, subnet, A, B, busy=(), live=3) != [first]
 
 
-def test_exactly_one_address_is_handed_on_and_asking_again_names_the_same_grant():
+def test_single_address_transfer_is_idempotent():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
     (item,) = transfer(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
     assert spans([item]) == [(B, 77, 1)]
@@ -208,7 +208,7 @@ def moved(book, me, to, alive):
     raise AssertionError("it never arrived")
 
 
-def test_one_address_may_move_among_all_hosts_for_ever_and_its_chain_stays_at_two():
+def test_grant_chain_stays_short_however_often_an_address_moves():
     book = book_of(genesis(NET, 4096, A, []))
     book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     at, took = B, []
@@ -221,7 +221,7 @@ def test_one_address_may_move_among_all_hosts_for_ever_and_its_chain_stays_at_tw
     assert took[:4] == [1, 2, 2, 1], "by way of the block's owner, which takes it back first"
 
 
-def test_where_the_blocks_owner_is_not_alive_the_next_one_up_takes_it_back_or_else_the_chain_grows():
+def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chain():
     book = book_of(genesis(NET, 4096, A, []))
     book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     moved(book, B, C, alive={A, B, C})
@@ -234,7 +234,7 @@ def test_where_the_blocks_owner_is_not_alive_the_next_one_up_takes_it_back_or_el
     assert book.confirmers(on.id) == {A, B}
 
 
-def test_a_chain_of_hosts_that_are_all_gone_ends_at_its_limit():
+def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
     book = book_of(genesis(NET, 4096, A, []))
     at = A
     for number in range(GRANT_DEPTH_MAX_ONE):
@@ -261,7 +261,7 @@ def test_space_that_is_not_confirmed_is_not_handed_on():
     assert transfer(book, space(), B, C, busy=(), live=3)
 
 
-def test_an_exact_block_may_lie_outside_the_ip_range():
+def test_explicitly_requested_block_may_lie_outside_the_ip_range():
     subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
     assert spans(transfer(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
 
@@ -297,13 +297,13 @@ def deep_book():
         (A, {}, range(4096), "this host has no free address in network blue to transfer"),
     ],
 )
-def test_what_cannot_be_handed_on_is_refused_with_the_reason(me, args, busy, line):
+def test_impossible_block_transfer_is_refused_with_the_reason(me, args, busy, line):
     with pytest.raises(Unavailable) as caught:
         transfer(deep_book(), space(), me, b"Z" * 16, busy=busy, live=3, **args)
     assert caught.value.what == line
 
 
-def test_the_chain_grows_to_two_and_prefers_space_that_can_be_handed_on_in_turn():
+def test_received_address_block_can_be_transferred_a_second_time():
     book = deep_book()
     (item,) = transfer(book, space(), B, D, busy=(), live=3)
     assert book.grant(item.body.parent).owner == B
@@ -325,11 +325,11 @@ def confirmed(*steps):
     return book
 
 
-def test_the_first_grant_is_no_demand():
+def test_root_grant_does_not_increase_the_next_block_size():
     assert block_size(handed(), space(), A, 3) == 64
 
 
-def test_an_address_that_ends_in_zero_is_handed_on_alone_only_by_name():
+def test_single_address_ending_in_zero_is_transferred_only_on_explicit_request():
     book = handed((255, 2, B))
     assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
     with pytest.raises(Unavailable, match="no free address"):
@@ -348,7 +348,7 @@ def test_an_address_that_ends_in_zero_is_handed_on_alone_only_by_name():
         ([(16, 32, B), (64, 8, C), (64, 8, B)], (44, 4)),
     ],
 )
-def test_the_largest_block_is_cut_from_the_end_of_the_smallest_gap_that_may_be_handed_on(steps, expected):
+def test_block_is_cut_from_the_end_of_the_smallest_transferable_gap(steps, expected):
     assert spans(transfer(confirmed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
 
 
@@ -358,33 +358,33 @@ def test_confirmed_space_is_handed_on_while_other_space_waits():
     assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
 
 
-def test_a_named_block_at_the_end_of_its_chain_goes_only_back():
+def test_requested_block_at_the_transfer_limit_can_only_return_to_a_former_owner():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(transfer(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
     with pytest.raises(Unavailable, match="has been transferred 2 times"):
         transfer(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 
-def test_space_at_the_end_of_a_chain_is_granted_only_if_there_is_no_other():
+def test_block_at_the_transfer_limit_is_granted_only_as_a_last_resort():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(transfer(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
     assert spans(transfer(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
-def test_provisional_space_is_granted_only_if_there_is_no_other():
+def test_provisional_block_is_granted_only_as_a_last_resort():
     book = confirmed((16, 8, B), (64, 1, B))
     book.provisional.add(book.owned(NET, B)[0].grant)
     assert spans(transfer(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
     assert spans(transfer(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
-def test_an_unused_block_is_named_again_whatever_its_neighbours_do_but_not_outside_the_range():
+def test_unused_block_is_offered_again_unless_outside_the_ip_range():
     book = handed((16, 8, B))
     assert spans(transfer(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
     assert spans(transfer(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]
 
 
-def test_any_of_a_hosts_grants_is_named_again_and_any_busy_address_is_kept():
+def test_block_transfer_considers_all_earlier_grants_and_all_used_addresses():
     book, busy = handed((16, 8, B), (32, 8, B), (77, 1, B)), (16, 78)
     assert spans(transfer(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
     assert spans(transfer(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]

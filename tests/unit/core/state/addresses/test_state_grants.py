@@ -73,7 +73,7 @@ def grant_sets(draw):
 
 
 @given(grant_sets(), st.randoms(use_true_random=False))
-def test_books_that_saw_all_grants_agree_in_whatever_order_they_came(grants, rng):
+def test_address_ownership_is_independent_of_grant_arrival_order(grants, rng):
     expected = [oracle(grants, index) for index in range(SIZE)]
     for _ in range(2):
         order = [*grants, *(d for d in grants if rng.random() < 0.3)]
@@ -92,7 +92,7 @@ def test_books_that_saw_all_grants_agree_in_whatever_order_they_came(grants, rng
 
 
 @given(grant_sets(), st.randoms(use_true_random=False))
-def test_a_book_that_is_trimmed_between_grants_gives_the_same_answers(grants, rng):
+def test_trimming_the_grant_cache_does_not_change_address_ownership(grants, rng):
     def answers(book):
         owned = [book.owned(NET, host) for host in (A, B, C, D)]
         chains = [book.chain(grant_id(grant)) for grant in grants]
@@ -109,13 +109,13 @@ def test_a_book_that_is_trimmed_between_grants_gives_the_same_answers(grants, rn
 
 
 @given(grant_sets(), st.randoms(use_true_random=False))
-def test_what_is_invalid_does_not_depend_on_the_order(grants, rng):
+def test_grant_validity_is_independent_of_arrival_order(grants, rng):
     first = book_of(*grants).invalid
     rng.shuffle(grants)
     assert book_of(*grants).invalid == first
 
 
-def test_blocks_list_all_space_once_with_owner_and_depth():
+def test_block_list_covers_each_address_once_with_owner_and_depth():
     to_b = child(GENESIS, 8, 8, B)
     book = book_of(GENESIS, to_b, child(to_b, 12, 4, C))
     assert [(owner, block.start, block.size, block.depth) for owner, block in book.blocks(NET)] == [
@@ -129,7 +129,7 @@ def test_blocks_list_all_space_once_with_owner_and_depth():
     assert book.held_by(NET, B) == [(grant_id(to_b), to_b)]
 
 
-def test_a_grant_without_its_parent_counts_for_nobody_until_the_parent_is_there():
+def test_grant_has_no_effect_until_its_parent_grant_arrives():
     to_b = child(GENESIS, 0, 16, B)
     to_c = child(to_b, 0, 8, C)
     book = book_of(to_c, to_b)
@@ -154,7 +154,7 @@ def test_a_grant_without_its_parent_counts_for_nobody_until_the_parent_is_there(
         (Grant(OTHER, 8, 8, A, A, NO_PARENT), "root grant not written by the network's creator"),
     ],
 )
-def test_a_grant_that_cannot_be_right_is_kept_and_reported_but_counts_for_nobody(bad, why):
+def test_invalid_grant_is_stored_and_reported_but_has_no_effect(bad, why):
     grandchild = child(bad, bad.start, 1, D)
     book = book_of(grandchild, bad, GENESIS)
     assert owners(book) == [A] * SIZE
@@ -163,7 +163,7 @@ def test_a_grant_that_cannot_be_right_is_kept_and_reported_but_counts_for_nobody
     assert book.grant(grant_id(bad)) == bad
 
 
-def test_an_item_whose_id_is_not_its_hash_is_refused():
+def test_grant_record_with_wrong_hash_kind_or_body_is_refused():
     book = GrantBook()
     good = grant_item(GENESIS)
     assert not book.add(msgspec.structs.replace(good, id=bytes(16)))
@@ -190,7 +190,7 @@ def test_a_malformed_grant_is_refused_before_it_is_hashed(malformed):
     assert not GrantBook().add(Item(Kind.GRANT, bytes(16), Version(0, 0, bytes(16)), malformed))
 
 
-def test_every_field_is_in_the_hash():
+def test_grant_id_depends_on_every_field():
     variants = [
         GENESIS,
         msgspec.structs.replace(GENESIS, network=OTHER),
@@ -206,19 +206,19 @@ def test_every_field_is_in_the_hash():
     assert len({grant_id(grant) for grant in variants}) == len(variants)
 
 
-def test_a_newer_hosts_grant_counts_and_is_told_on_as_it_came():
+def test_grant_with_unknown_fields_is_accepted_and_forwarded_unchanged():
     newer = msgspec.structs.replace(GENESIS, rest=("a field of the next version",))
     book = GrantBook()
     assert book.add(Item(Kind.GRANT, grant_id(GENESIS), Version(0, 0, bytes(16)), newer))
     assert grant_item(book.grant(grant_id(GENESIS))).body == newer
 
 
-def test_the_hash_of_a_grant_is_fixed_for_all_versions():
+def test_grant_id_is_stable_across_releases():
     """A changed encoding would make every grant on disk and in the cluster void."""
     assert grant_id(GENESIS).hex() == "fe75b5f9a98cdf5893e488465dc579aa"
 
 
-def test_overlapping_children_of_one_parent_are_quarantined_and_the_rest_stays_theirs():
+def test_only_the_overlap_of_two_sibling_grants_is_quarantined():
     to_b, to_c = child(GENESIS, 0, 8, B), child(GENESIS, 4, 8, C)
     book = book_of(GENESIS, to_b, to_c)
     assert owners(book) == [B] * 4 + [None] * 4 + [C] * 4 + [A] * 20
@@ -228,26 +228,26 @@ def test_overlapping_children_of_one_parent_are_quarantined_and_the_rest_stays_t
     assert (None, 4, 4) in [(owner, block.start, block.size) for owner, block in book.blocks(NET)]
 
 
-def test_what_was_handed_on_from_a_contradicted_block_is_quarantined_too():
+def test_grants_derived_from_a_quarantined_block_are_quarantined_too():
     to_b, to_c = child(GENESIS, 0, 8, B), child(GENESIS, 0, 8, C)
     book = book_of(GENESIS, to_b, child(to_b, 0, 4, D), to_c)
     assert owners(book) == [None] * 8 + [A] * 24
     assert book.owned(NET, D) == []
 
 
-def test_two_genesis_grants_of_one_network_quarantine_all_they_share():
+def test_overlap_of_two_root_grants_is_quarantined():
     book = book_of(GENESIS, Grant(NET, 0, 16, B, B, NO_PARENT))
     assert owners(book) == [None] * 16 + [A] * 16
 
 
-def test_networks_do_not_touch_each_other():
+def test_grants_of_different_networks_do_not_conflict():
     book = book_of(GENESIS, Grant(OTHER, 0, 8, B, B, NO_PARENT))
     assert book.owned(OTHER, B)[0].size == 8
     assert owners(book) == [A] * SIZE
     assert book.quarantined(NET) == book.quarantined(OTHER) == []
 
 
-def test_space_handed_back_is_the_donors_again():
+def test_returned_block_belongs_to_its_donor_again():
     to_b = child(GENESIS, 0, 16, B)
     book = book_of(GENESIS, to_b, child(to_b, 8, 8, A))
     assert owners(book) == [B] * 8 + [A] * 24
@@ -263,11 +263,11 @@ def test_space_handed_back_is_the_donors_again():
     ]
     + [({field: b"short"}, False) for field in ("network", "owner", "donor", "parent")],
 )
-def test_a_grant_with_the_right_hash_is_taken_only_with_whole_ids_and_a_size_that_fits(changed, taken):
+def test_grant_with_a_short_id_or_invalid_size_is_refused(changed, taken):
     assert GrantBook().add(grant_item(msgspec.structs.replace(child(GENESIS, 8, 8, B), **changed))) is taken
 
 
-def test_the_item_of_a_grant_is_the_same_on_all_hosts_of_all_versions():
+def test_grant_record_is_identical_across_hosts_and_releases():
     grant = Grant(NET, 0, 32, A, A, NO_PARENT, (B, C))
     id_ = bytes.fromhex("6489e0c687b28372b5783e58f7e6c5c8")
     assert grant_item(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
@@ -283,7 +283,7 @@ def test_a_grant_that_is_unknown_waits_or_begins_before_its_parent_has_no_chain_
         assert (book.chain(key), book.confirmers(key), book.is_uncontested(key)) == ((), frozenset(), False)
 
 
-def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_came():
+def test_overlapping_grants_conflict_but_adjacent_grants_do_not():
     wide, inner = child(GENESIS, 8, 8, B), child(GENESIS, 8, 2, C)
     beside = [child(GENESIS, 16, 4, D), child(GENESIS, 4, 4, D)]
     first, second = sorted((wide, inner), key=grant_id)
@@ -295,18 +295,18 @@ def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_c
     assert [block.start for block in book.owned(NET, D)] == [4, 16]
 
 
-def test_a_grant_contradicts_each_that_it_overlaps():
+def test_grant_conflicts_with_every_grant_that_it_overlaps():
     book = book_of(GENESIS, child(GENESIS, 0, 16, B), child(GENESIS, 2, 2, C), child(GENESIS, 8, 4, D))
     assert [(each.start, each.size) for each in book.quarantined(NET)] == [(2, 2), (8, 4)]
 
 
-def test_successors_that_are_named_at_once_have_one_order_on_all_hosts():
+def test_concurrently_appointed_successors_have_the_same_order_on_all_hosts():
     one, other = (Grant(NET, 0, 1, A, A, grant_id(GENESIS), (host,)) for host in (B, C))
     assert book_of(GENESIS, one, other).successors(NET) == book_of(GENESIS, other, one).successors(NET)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_hosts_blocks_follow_each_grant(seed):
+def test_per_host_block_list_stays_consistent_after_each_grant(seed):
     rng, book, hosts, network = Random(seed), GrantBook(), [bytes([n]) * 16 for n in (1, 2, 3)], b"n" * 16
     book.add(grant_item(Grant(network, 0, 256, hosts[0], hosts[0], NO_PARENT)))
     for _ in range(60):

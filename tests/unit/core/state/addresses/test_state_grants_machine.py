@@ -252,7 +252,7 @@ TestCluster = Cluster.TestCase
 TestCluster.settings = settings(stateful_step_count=50, suppress_health_check=list(HealthCheck))
 
 
-def test_a_donor_restored_from_an_old_disk_is_found_out_and_what_it_gave_twice_is_given_to_nobody():
+def test_block_granted_twice_after_a_disk_restore_is_quarantined():
     """Both receivers stop allocating in the contested block as soon as they have heard of each other's grant."""
     first = genesis(NET, SPACE.size, HOSTS[0], ())
     donor, one, two = (Host(me) for me in HOSTS[:3])

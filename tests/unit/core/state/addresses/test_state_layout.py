@@ -26,7 +26,7 @@ def packed(text):
     return ipaddress.ip_address(text).packed
 
 
-def test_one_index_serves_both_families_v4_first():
+def test_one_index_maps_to_an_ipv4_and_an_ipv6_address():
     dual = space(V6, V4)
     assert dual.size == 256
     assert dual.ips(9) == (packed("10.1.0.9"), packed("fd00:1::9"))
@@ -34,7 +34,7 @@ def test_one_index_serves_both_families_v4_first():
     assert dual.text(9) == "10.1.0.9"
 
 
-def test_a_network_that_changed_is_laid_out_as_it_is_now():
+def test_cached_address_layout_follows_changes_to_the_network():
     def item(*subnets):
         return Item(Kind.NETWORK, ID, Version(0, 0, ID), Network("blue", "overlay", subnets))
 
@@ -51,12 +51,12 @@ def test_text_and_packed_addresses_of_either_family_give_the_same_index():
     assert dual.shared_index([]) is None
 
 
-def test_every_index_comes_back_from_its_addresses():
+def test_every_index_round_trips_through_its_addresses():
     dual = laid(V4, V6)
     assert [dual.shared_index(dual.ips(index)) for index in range(256)] == list(range(256))
 
 
-def test_a_v6_only_network_hands_out_the_first_65536_addresses():
+def test_ipv6_only_network_allocates_from_the_first_65536_addresses():
     only6 = space(V6)
     assert only6.size == 65536
     assert only6.text(65535) == "fd00:1::ffff"
@@ -74,13 +74,13 @@ def test_a_v6_only_network_hands_out_the_first_65536_addresses():
         ((V4,), b"abc", "b'abc' is not an IPv4 or IPv6 address"),
     ],
 )
-def test_an_address_that_is_no_index_is_refused_naming_the_subnets(subnets, ip, line):
+def test_address_outside_all_subnets_is_refused_with_the_subnet_list(subnets, ip, line):
     with pytest.raises(BadRequest) as caught:
         laid(*subnets).index_of(ip)
     assert caught.value.what == line
 
 
-def test_addresses_of_different_indices_or_of_none_are_not_together():
+def test_ipv4_and_ipv6_addresses_at_different_offsets_share_no_index():
     dual = laid(V4, V6)
     assert dual.parse_requested(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
     assert dual.shared_index([packed("10.1.0.9"), packed("fd00:1::8")]) is None
@@ -91,7 +91,7 @@ def test_addresses_of_different_indices_or_of_none_are_not_together():
     ]
 
 
-def test_two_addresses_of_one_family_are_too_many():
+def test_requesting_two_addresses_of_one_family_is_refused():
     with pytest.raises(BadRequest) as caught:
         laid(V4, V6).parse_requested(["10.1.0.9", "10.1.0.10"])
     assert (
@@ -101,7 +101,7 @@ def test_two_addresses_of_one_family_are_too_many():
     assert caught.value.hint == "give one --ip, or one for IPv4 and one for IPv6"
 
 
-def test_own_address_broadcast_gateways_and_exclusions_are_reserved_with_their_reason():
+def test_network_broadcast_gateway_and_excluded_addresses_are_reserved_with_a_reason():
     dual = space(V4, Subnet("fd00:1::/64", "fd00:1::5"), exclude=("10.1.0.7", "fd00:1::8", "10.1.0.7"))
     assert {index: dual.why_reserved(index) for index in dual.reserved} == {
         0: "the subnet's own address",
@@ -131,7 +131,7 @@ def test_own_address_broadcast_gateways_and_exclusions_are_reserved_with_their_r
         ("fd00:1::dead:beef", "excluded"),
     ],
 )
-def test_an_address_is_reserved_for_itself_and_not_for_what_shares_its_index(ip, reason):
+def test_reserving_an_address_does_not_reserve_its_counterpart_in_the_other_family(ip, reason):
     dual = laid(V4, Subnet("fd00:1::/64", "fd00:1::5"), exclude=("10.1.0.7", "fd00:1::dead:beef"))
     assert dual.why_reserved(ip) == reason
 
@@ -140,7 +140,7 @@ def test_a_v6_only_network_has_no_broadcast_address():
     assert space(V6).reserved == (0, 1)
 
 
-def test_a_gateway_beyond_the_index_space_needs_no_reservation():
+def test_gateway_beyond_the_allocatable_range_reserves_no_index():
     assert space(Subnet("fd00:1::/64", "fd00:1::ffff:ffff")).reserved == (0,)
 
 
@@ -153,14 +153,14 @@ def test_a_gateway_beyond_the_index_space_needs_no_reservation():
         (("10.1.0.64/26", "fd00:1::60/123"), (96, 128)),
     ],
 )
-def test_ip_range_bounds_automatic_choice_in_either_family(ip_range, auto):
+def test_ip_range_of_either_family_limits_automatic_allocation(ip_range, auto):
     dual = space(V4, V6, ip_range=ip_range)
     assert dual.auto == auto
     assert set(range(*dual.auto_part(100, 110))) == set(range(*auto)) & set(range(100, 110))
     assert laid(V4, V6, ip_range=ip_range).index_of("10.1.0.9") == 9
 
 
-def test_ranges_that_share_no_number_are_refused():
+def test_ipv4_and_ipv6_ranges_without_a_common_index_are_refused():
     with pytest.raises(BadRequest, match="no address lies in every ip-range"):
         space(V4, V6, ip_range=("10.1.0.64/26", "fd00:1::80/121"))
 
@@ -180,7 +180,7 @@ def test_ranges_that_share_no_number_are_refused():
         ((Subnet("10.1.0.0/24", "gate"),), "network blue: 'gate' is not an IPv4 or IPv6 address"),
     ],
 )
-def test_what_cannot_be_laid_out_is_refused(subnets, line):
+def test_invalid_subnet_layout_is_refused_with_the_reason(subnets, line):
     with pytest.raises(BadRequest) as caught:
         space(*subnets)
     assert caught.value.what == line
@@ -198,7 +198,7 @@ def test_what_cannot_be_laid_out_is_refused(subnets, line):
         ((V6,), ("fd00:1::8000:0:0:0/120",), ("fd00:1:0:0:8000::",), 256),
     ],
 )
-def test_a_v6_range_anywhere_in_the_subnet_goes_with_the_first_indices(subnets, ip_range, first, auto):
+def test_ipv6_range_anywhere_in_the_subnet_maps_to_the_first_indices(subnets, ip_range, first, auto):
     layout = laid(*subnets, ip_range=ip_range, options={RANGE_FIRST: "yes"})
     (one,) = layout.spaces
     low, high = one.auto
@@ -220,7 +220,7 @@ def test_a_v6_range_anywhere_in_the_subnet_goes_with_the_first_indices(subnets, 
         ((V4, V6), {"ip_range": ("fd00:1::ff00/120",), "options": {RANGE_FIRST: "yes"}}, [0]),
     ],
 )
-def test_addresses_that_look_like_a_networks_are_not_of_automatic_choice(subnets, fields, like):
+def test_addresses_ending_in_zero_are_not_allocated_automatically(subnets, fields, like):
     one = space(*subnets, **fields)
     assert [index for index in range(one.start, one.end) if one.looks_like_network(index)] == like
     for start in (one.start, one.start + 1, one.start + 200, one.start + 256):
@@ -232,7 +232,7 @@ def test_addresses_that_look_like_a_networks_are_not_of_automatic_choice(subnets
 SECOND = Subnet("10.2.0.0/25", "10.2.0.9", 256)
 
 
-def test_each_subnet_has_its_space_and_the_v6_one_goes_with_all_that_it_has_room_for():
+def test_one_large_ipv6_subnet_pairs_with_several_ipv4_subnets():
     layout = laid(V4, V6, SECOND, exclude=("10.2.0.7", "fd00:1::108"), ip_range=("10.2.0.64/26",))
     first, second = layout.spaces
     assert [(s.start, s.size, s.auto) for s in layout.spaces] == [(0, 256, (0, 256)), (256, 128, (320, 384))]
@@ -253,23 +253,23 @@ def test_each_subnet_has_its_space_and_the_v6_one_goes_with_all_that_it_has_room
     assert layout.index_of("fd00:1::200") is None
 
 
-def test_a_blocks_part_in_a_space_is_named_by_its_subnet():
+def test_block_in_a_second_subnet_is_shown_with_that_subnets_prefix():
     second = laid(V4, SECOND).spaces[1]
     assert second.part(0, 512) == (256, 384)
     assert second.block_text(320, 64) == "10.2.0.64/26"
 
 
-def test_a_removed_network_has_no_layout():
+def test_removed_network_has_no_address_layout():
     with pytest.raises(BadRequest, match="network 00010203 has been removed"):
         Layout.of(Item(Kind.NETWORK, ID, Version(1, 0, ID), Removed("blue"), dead=True))
 
 
-def test_an_aligned_block_is_named_by_its_prefix():
+def test_aligned_block_is_shown_as_a_cidr_prefix():
     assert space(V4, V6).block_text(64, 32) == "10.1.0.64/27"
     assert space(V6).block_text(0x100, 256) == "fd00:1::100/120"
 
 
-def test_a_layout_is_kept_until_too_many_are(monkeypatch):
+def test_address_layout_is_cached_until_the_cache_is_full(monkeypatch):
     one, other = (
         Item(Kind.NETWORK, id_, Version(0, 0, ID), Network("blue", "overlay", (V4,)))
         for id_ in (ID, ID[::-1])
@@ -285,7 +285,7 @@ def test_a_layout_is_kept_until_too_many_are(monkeypatch):
     assert Layout.of(one) is second
 
 
-def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
+def test_indices_and_addresses_outside_the_subnets_cannot_be_used():
     layout = laid(V4, V6)
     assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
     assert layout.parse_requested(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
@@ -293,24 +293,24 @@ def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
         layout.parse_requested(["10.1.0.9", "fd00:2::9"])
 
 
-def test_an_ipv6_subnet_goes_with_the_ipv4_one_that_it_starts_with_and_not_with_an_earlier_one():
+def test_ipv6_subnet_pairs_with_the_ipv4_subnet_at_the_same_start_index():
     later = Subnet("fd00:2::/64", "fd00:2::1", 256)
     assert laid(V4, V6, SECOND, later).ips(300) == (packed("10.2.0.44"), packed("fd00:2::2c"))
     assert laid(V4, SECOND, later).ips(9) == (packed("10.1.0.9"),)
 
 
-def test_a_subnet_that_was_opened_twice_has_one_space():
+def test_subnet_added_twice_has_one_index_range():
     assert [one.start for one in laid(V4, SECOND, SECOND).spaces] == [0, 256]
 
 
-def test_a_space_outside_the_ipv6_range_gives_nothing_by_itself():
+def test_subnet_outside_the_ipv6_range_has_no_automatic_addresses():
     assert [one.auto for one in laid(V4, V6, SECOND, ip_range=("fd00:1::100/120",)).spaces] == [
         (0, 0),
         (256, 384),
     ]
 
 
-def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_own_zero():
+def test_shifted_ipv6_range_starts_in_the_first_subnet_and_skips_its_zero_address():
     first, second = laid(
         V4, V6, SECOND, ip_range=("10.1.0.64/26", "fd00:1::8:0/112"), options={RANGE_FIRST: "yes"}
     ).spaces
@@ -319,7 +319,7 @@ def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_
     assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)
 
 
-def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last():
+def test_first_index_can_be_reserved_but_no_index_past_the_end():
     turned = space(
         Subnet("fd00:1::/64", "fd00:1::ffff:ffff:ffff:0"),
         ip_range=("fd00:1::ffff:ffff:ffff:0/112",),
@@ -329,13 +329,13 @@ def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last
     assert space(V4, V6, exclude=("fd00:1::100",)).reserved == (0, 1, 255)
 
 
-def test_spaces_may_be_listed_in_any_order_and_no_two_share_indices():
+def test_subnets_may_come_in_any_order_but_must_not_share_indices():
     assert [one.start for one in laid(SECOND, V4).spaces] == [256, 0]
     with pytest.raises(BadRequest, match="indices overlap"):
         laid(V4, V6, SECOND, Subnet("10.3.0.0/24", "10.3.0.1", 320))
 
 
-def test_an_ipv6_subnet_goes_with_no_space_that_it_has_no_room_for_and_may_have_its_own():
+def test_ipv6_subnet_pairs_only_with_ipv4_subnets_that_fit_or_stands_alone():
     layout = laid(V4, Subnet("fd00:1::/120", "fd00:1::1"), SECOND, Subnet("fd00:2::/64", "fd00:2::1", 65536))
     assert [texts(one, one.start + 5) for one in layout.spaces] == [
         ("10.1.0.5/24", "fd00:1::5/120"),
@@ -346,12 +346,12 @@ def test_an_ipv6_subnet_goes_with_no_space_that_it_has_no_room_for_and_may_have_
 
 @pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.parametrize("cidr", ["10.2.0.0/25", "10.2.0.0/26"])
-def test_of_nested_subnets_beside_ipv6_the_outer_one_has_the_space(cidr, step):
+def test_nested_ipv4_subnets_use_the_index_range_of_the_outer_subnet(cidr, step):
     layout = laid(V4, V6, *(SECOND, Subnet(cidr, "10.2.0.9", 256))[::step])
     assert [(one.start, one.size) for one in layout.spaces] == [(0, 256), (256, 128)]
 
 
-def test_each_ipv6_subnet_is_turned_to_its_range_and_its_own_address_stays_reserved():
+def test_second_ipv6_subnet_shifts_to_its_range_and_reserves_its_network_address():
     second = laid(
         V4,
         V6,

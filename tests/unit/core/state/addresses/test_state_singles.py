@@ -34,7 +34,7 @@ def endpoint(*ips, index, apart=()):
     return Endpoint(NET, A, "web", index, tuple(map(packed, ips)), bytes(6), "eth0", apart=apart)
 
 
-def test_an_address_is_called_by_its_index_or_by_what_no_index_reaches():
+def test_address_without_an_index_is_identified_by_a_hash_above_all_indices():
     assert [index_or_hash(DUAL, ip) for ip in ("10.1.0.16", "fd00:1::10", packed("fd00:1::10"))] == [
         16,
         16,
@@ -46,14 +46,14 @@ def test_an_address_is_called_by_its_index_or_by_what_no_index_reaches():
     assert max(found) < 1 << 63, "which records can hold"
 
 
-def test_an_endpoint_uses_its_index_or_each_address_by_itself():
+def test_endpoint_with_unpaired_addresses_occupies_each_address_separately():
     assert occupied_indices(endpoint("10.1.0.9", "fd00:1::9", index=9)) == ((NET, 9),)
     apart = endpoint("10.1.0.10", "fd00:1::10", index=10, apart=(10, 16))
     singles = [(pseudo_network_id(NET), grant_index_of(packed(ip))) for ip in ("10.1.0.10", "fd00:1::10")]
     assert {*occupied_indices(apart)} == {(NET, 10), (NET, 16), *singles}
 
 
-def test_an_endpoint_of_single_addresses_is_known_by_one_that_nobody_had_with_its_index():
+def test_endpoint_with_unpaired_addresses_is_tracked_for_reuse_by_an_address_hash():
     whole = endpoint("10.1.0.9", "fd00:1::9", index=9)
     apart = endpoint("10.1.0.10", "fd00:1::10", index=10, apart=(10, 16))
     alone = endpoint("10.1.0.10", index=10, apart=(10,))
@@ -62,7 +62,7 @@ def test_an_endpoint_of_single_addresses_is_known_by_one_that_nobody_had_with_it
     assert reuse_index(alone) == BEYOND | grant_index_of(packed("10.1.0.10"))
 
 
-def test_single_addresses_begin_with_the_creator_and_its_successors_whoever_works_it_out():
+def test_unpaired_addresses_initially_belong_to_the_network_creator():
     book = GrantBook()
     assert root_grant(book, NET) is None
     with pytest.raises(ValueError, match="only the owner"):
@@ -75,7 +75,7 @@ def test_single_addresses_begin_with_the_creator_and_its_successors_whoever_work
     assert book.successors(pseudo_network_id(NET)) == (B,)
 
 
-def test_a_parted_index_is_nobodys_for_good():
+def test_index_split_into_separate_addresses_is_never_owned_again():
     book = GrantBook()
     first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
@@ -91,7 +91,7 @@ def test_a_parted_index_is_nobodys_for_good():
             split(book, NET, 16, host)
 
 
-def test_where_single_addresses_are_filed_is_fixed_for_all_versions():
+def test_identifiers_of_unpaired_addresses_are_stable_across_releases():
     singles = bytes.fromhex("0395b0f27e126d23f3b94be70d08a512")
     assert (pseudo_network_id(NET), grant_index_of(packed("10.1.0.9"))) == (singles, 0x218180895F6F6B18)
     assert [tombstone_index(NET, known) for known in (9, 2**62, 2**62 + 9)] == [
@@ -104,7 +104,7 @@ def test_where_single_addresses_are_filed_is_fixed_for_all_versions():
     assert root_grant(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)
 
 
-def test_of_single_addresses_of_one_index_an_endpoint_is_known_by_the_first():
+def test_endpoint_with_both_addresses_of_a_split_index_is_tracked_by_the_first():
     assert (
         reuse_index(endpoint("10.1.0.9", "fd00:1::9", index=9, apart=(9, 9))) == BEYOND | 0x218180895F6F6B18
     )

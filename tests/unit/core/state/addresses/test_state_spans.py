@@ -20,7 +20,7 @@ RANGES = st.tuples(st.integers(0, N), st.integers(0, N)).map(sorted)
 
 
 @given(st.lists(st.tuples(RANGES, st.sampled_from([b"a", b"b", b"c"]))), RANGES)
-def test_a_span_map_is_a_list_of_values(changes, window):
+def test_span_map_behaves_like_a_plain_list(changes, window):
     spans, plain = SpanMap(b"-"), [b"-"] * (N + 1)
 
     def rule(letter):
@@ -40,7 +40,7 @@ def test_a_span_map_is_a_list_of_values(changes, window):
 
 
 @given(RANGES, st.sets(st.integers(0, N)))
-def test_gaps_cover_all_but_the_barriers(window, barriers):
+def test_gaps_cover_every_index_except_the_blocked_indices(window, barriers):
     found = list(gaps(*window, sorted(barriers)))
     assert all(start < end for start, end in found)
     assert [index for start, end in found for index in range(start, end)] == [
@@ -52,7 +52,7 @@ def test_gaps_cover_all_but_the_barriers(window, barriers):
 
 
 @given(RANGES, st.integers(0, 64))
-def test_highest_aligned_is_the_largest_then_highest(window, most):
+def test_aligned_block_search_prefers_the_largest_then_the_highest_block(window, most):
     start, end = window
     options = [
         (size, at)
@@ -64,7 +64,7 @@ def test_highest_aligned_is_the_largest_then_highest(window, most):
 
 
 @given(RANGES)
-def test_aligned_cuts_a_range_into_whole_buddies(window):
+def test_range_splits_into_maximal_aligned_power_of_two_blocks(window):
     blocks = list(aligned_blocks(*window))
     assert [index for at, size in blocks for index in range(at, at + size)] == list(range(*window))
     assert all(size & (size - 1) == 0 and at % size == 0 for at, size in blocks)
@@ -75,12 +75,12 @@ def test_aligned_cuts_a_range_into_whole_buddies(window):
 
 
 @given(st.integers(0, 1 << 70))
-def test_power_below_is_within_a_factor_of_two(number):
+def test_number_is_rounded_down_to_a_power_of_two(number):
     power = floor_power_of_two(number)
     assert power <= number < 2 * power or number == power == 0
     assert power & (power - 1) == 0
 
 
 @given(st.lists(st.integers(0, N)).map(sorted), RANGES)
-def test_count_counts(numbers, window):
+def test_count_returns_how_many_numbers_lie_in_a_range(numbers, window):
     assert count(numbers, *window) == sum(number in range(*window) for number in numbers)

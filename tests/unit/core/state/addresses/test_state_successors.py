@@ -31,14 +31,14 @@ def spans(items):
     return [(item.body.owner, item.body.start, item.body.size) for item in items]
 
 
-def test_the_line_goes_up_from_the_nearest_and_ends_with_the_successors():
+def test_block_heirs_are_the_former_owners_then_the_appointed_successors():
     grants = book()
     assert [*line_of_succession(grants, grant_id(TO_C))] == [B, A, D, E]
     assert [*line_of_succession(grants, grant_id(GENESIS))] == [D, E]
     assert [*line_of_succession(grants, b"?" * 16)] == []
 
 
-def test_a_forgotten_hosts_space_goes_to_the_nearest_that_was_not_forgotten_itself():
+def test_forgotten_hosts_blocks_pass_to_the_nearest_heir_not_forgotten():
     grants = book()
 
     def successor(key, *forgotten):
@@ -51,7 +51,7 @@ def test_a_forgotten_hosts_space_goes_to_the_nearest_that_was_not_forgotten_itse
     assert successor(TO_B, A, B, D, E) is None
 
 
-def test_what_was_handed_on_is_not_the_givers_to_leave():
+def test_inheritance_excludes_blocks_that_the_host_had_already_transferred():
     grants = book()
     found = transfers(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {B}))
     assert spans(found) == [(A, 144, 48)]
@@ -65,7 +65,7 @@ def test_what_was_handed_on_is_not_the_givers_to_leave():
     assert grants.quarantined(NET) == []
 
 
-def test_two_successors_that_both_take_over_are_found_and_nobody_allocates_there():
+def test_block_taken_over_by_two_successors_is_quarantined():
     grants = book()
     for successor in (A, D):
         for item in transfers(book(), [NET], B, lambda _, successor=successor: successor):
@@ -74,7 +74,7 @@ def test_two_successors_that_both_take_over_are_found_and_nobody_allocates_there
     assert [pair.holders for pair in grants.quarantined(NET)] in ([(A, D)], [(D, A)])
 
 
-def test_a_leaving_host_gives_to_who_is_alive_and_to_anybody_rather_than_nobody():
+def test_leaving_host_gives_blocks_to_a_live_heir_or_else_any_live_host():
     grants = book()
     key = grant_id(TO_C)
     assert successor_of_leaving(grants, key, C, {A, B, C}, [A, B]) == B
@@ -84,11 +84,11 @@ def test_a_leaving_host_gives_to_who_is_alive_and_to_anybody_rather_than_nobody(
     assert successor_of_leaving(grants, grant_id(GENESIS), A, {A, E}, [E]) == E
 
 
-def test_without_a_receiver_space_stays():
+def test_blocks_are_not_transferred_without_a_successor():
     assert transfers(book(), [NET], A, lambda _: None) == []
 
 
-def test_successors_are_named_until_there_are_two_and_again_when_one_has_gone_for_good():
+def test_owner_appoints_two_successors_and_replaces_a_departed_successor():
     alone = GrantBook()
     alone.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
     assert appointment_grant(alone, NET, A, {A}, ()) is None
@@ -119,13 +119,13 @@ def test_the_order_of_successors_does_not_depend_on_the_order_of_the_grants():
         assert seen.successors(NET) == (E, D, C)
 
 
-def test_only_as_many_successors_are_named_as_are_lacking_and_none_that_has_gone():
+def test_only_missing_successors_are_appointed_and_never_departed_hosts():
     assert len(appointment_grant(book(), NET, A, {A, B, C, D}, {E}).body.successors) == 1
     assert appointment_grant(book(), NET, A, {A, D, E}, {E}) is None
     assert appointment_grant(GrantBook(), NET, A, {A, B}, ()) is None
 
 
-def test_a_successor_that_has_taken_over_names_another_in_its_place():
+def test_successor_appoints_its_own_replacement_after_a_takeover():
     grants = book(taken := Grant(NET, 0, 128, D, A, grant_id(GENESIS)))
     grants.confirm(grant_id(taken))
     assert appointment_grant(grants, NET, D, {B, D, E}, {A}).body == Grant(
@@ -133,7 +133,7 @@ def test_a_successor_that_has_taken_over_names_another_in_its_place():
     )
 
 
-def test_nothing_goes_to_the_giver_itself_and_a_grant_without_its_parent_has_no_line():
+def test_host_never_inherits_from_itself_and_an_orphan_grant_has_no_heirs():
     assert transfers(book(), [NET], A, lambda _: A) == []
     assert successor_of_leaving(book(), grant_id(GENESIS), D, {D, E}, []) == E
     orphan = Grant(NET, 0, 1, B, C, b"?" * 16)

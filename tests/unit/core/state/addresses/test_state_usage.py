@@ -30,7 +30,7 @@ def view(usage, now, network=NET):
 
 
 @pytest.mark.parametrize("kind", [Kind.ENDPOINT, Kind.LOCAL_ENDPOINT])
-def test_an_index_is_used_then_cools_then_is_free(kind):
+def test_released_address_becomes_free_after_the_cooldown(kind):
     usage = Usage()
     usage.observe(live(E1, 9, kind=kind), 0.0)
     assert view(usage, 0.0) == ([9], [])
@@ -40,13 +40,13 @@ def test_an_index_is_used_then_cools_then_is_free(kind):
     assert usage.of(NET).released == {9: 50.0}
 
 
-def test_a_tombstone_alone_cools_its_index():
+def test_tombstone_of_an_unseen_endpoint_starts_the_address_cooldown():
     usage = Usage()
     usage.observe(dead(E1, 9), 5.0)
     assert view(usage, 6.0) == ([], [9])
 
 
-def test_a_tombstone_written_anew_releases_nothing():
+def test_repeated_tombstone_does_not_release_a_reserved_address():
     usage = Usage()
     usage.observe(dead(E1, 9), 5.0)
     usage.reserve(NET, 9, E1)  # its address is attached again under its id
@@ -55,7 +55,7 @@ def test_a_tombstone_written_anew_releases_nothing():
     assert usage.of(NET).released == {9: 5.0}
 
 
-def test_who_had_an_index_is_known_as_long_as_the_tombstone_is_there():
+def test_former_holder_of_an_address_is_known_while_its_tombstone_exists():
     usage = Usage()
     usage.observe(dead(E1, 9), 5.0)
     usage.observe(dead(E2, 9), 5.0)
@@ -72,14 +72,14 @@ def test_who_had_an_index_is_known_as_long_as_the_tombstone_is_there():
     assert former == {}
 
 
-def test_a_late_tombstone_of_another_endpoint_does_not_free_a_used_index():
+def test_late_tombstone_of_another_endpoint_does_not_free_a_used_address():
     usage = Usage()
     usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 5.0)
     assert view(usage, 6.0) == ([9], [])
 
 
-def test_an_index_with_two_holders_stays_used_until_both_are_gone():
+def test_address_of_two_endpoints_stays_used_until_both_are_deleted():
     usage = Usage()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E2, 9), 0.0)
@@ -89,7 +89,7 @@ def test_an_index_with_two_holders_stays_used_until_both_are_gone():
     assert view(usage, 2.0) == ([], [9])
 
 
-def test_an_endpoint_that_changes_its_index_or_network_frees_the_old_one():
+def test_endpoint_that_changes_address_or_network_releases_its_old_address():
     usage = Usage()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E1, 10), 1.0)
@@ -99,7 +99,7 @@ def test_an_endpoint_that_changes_its_index_or_network_frees_the_old_one():
     assert view(usage, 2.0, OTHER) == ([10], [])
 
 
-def test_seeing_an_item_again_changes_nothing():
+def test_repeated_endpoint_record_does_not_change_address_usage():
     usage = Usage()
     for now in (0.0, 1.0):
         usage.observe(live(E1, 9), now)
@@ -107,7 +107,7 @@ def test_seeing_an_item_again_changes_nothing():
     assert usage.of(NET).released == {}
 
 
-def test_an_item_dropped_without_a_tombstone_frees_its_index():
+def test_endpoint_dropped_without_a_tombstone_releases_its_address():
     usage = Usage()
     usage.observe(live(E1, 9), 0.0)
     usage.forget(E1, 3.0)
@@ -115,13 +115,13 @@ def test_an_item_dropped_without_a_tombstone_frees_its_index():
     assert view(usage, 3.0) == ([], [9])
 
 
-def test_other_kinds_are_no_use():
+def test_only_endpoint_records_count_as_address_usage():
     usage = Usage()
     usage.observe(msgspec.structs.replace(live(E1, 9), kind=Kind.NETWORK), 0.0)
     assert view(usage, 0.0) == ([], [])
 
 
-def test_a_reservation_holds_the_index_and_becomes_the_endpoint():
+def test_reserved_address_stays_used_until_its_endpoint_is_deleted():
     usage = Usage()
     usage.reserve(NET, 9, E1)
     assert view(usage, 0.0) == ([9], [])
@@ -130,7 +130,7 @@ def test_a_reservation_holds_the_index_and_becomes_the_endpoint():
     assert view(usage, 1.0) == ([], [9])
 
 
-def test_an_undone_reservation_leaves_what_was_known_before():
+def test_cancelled_reservation_restores_the_previous_address_state():
     usage = Usage()
     usage.reserve(NET, 9, E1)
     usage.unreserve(E1)
@@ -142,7 +142,7 @@ def test_an_undone_reservation_leaves_what_was_known_before():
     assert view(usage, 6.0) == ([], [9])
 
 
-def test_the_indices_in_use_are_sorted_however_many_come_at_once_and_whatever_goes_between():
+def test_used_addresses_stay_sorted_through_bulk_additions_and_deletions():
     usage, rng = Usage(), random.Random(5)
     indices = rng.sample(range(5000), 1000)
     held = set()
@@ -157,7 +157,7 @@ def test_the_indices_in_use_are_sorted_however_many_come_at_once_and_whatever_go
     assert list(usage.of(NET).used) == sorted(held)
 
 
-def test_reservations_are_undone_to_an_earlier_state_or_handed_to_another_endpoint():
+def test_address_reservations_can_be_rolled_back_or_moved_to_another_endpoint():
     usage = Usage()
     for network, index in ((NET, 9), (NET, 9), (OTHER, 7), (NET, 8)):
         usage.reserve(network, index, E1)
@@ -169,7 +169,7 @@ def test_reservations_are_undone_to_an_earlier_state_or_handed_to_another_endpoi
     assert [usage.uses(E2, network) for network in (NET, OTHER, b"?" * 16)] == [True, True, False]
 
 
-def test_an_index_is_released_when_its_last_holder_goes_and_not_before():
+def test_address_cooldown_starts_only_when_the_last_holder_is_deleted():
     usage = Usage()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E2, 9), 0.0)
@@ -190,7 +190,7 @@ def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
 
 
 @pytest.mark.parametrize("attached", [True, False])
-def test_nothing_is_kept_of_an_endpoint_that_was_forgotten_or_refused(attached):
+def test_forgotten_or_refused_endpoint_leaks_no_memory(attached):
     usage, id_ = Usage(), bytes(range(16))
     before = sys.getrefcount(id_)
     usage.reserve(NET, 9, id_)
@@ -203,7 +203,7 @@ def test_nothing_is_kept_of_an_endpoint_that_was_forgotten_or_refused(attached):
     assert after == before
 
 
-def test_all_single_addresses_of_an_endpoint_cool_and_its_tombstone_is_filed_with_them():
+def test_deleting_an_endpoint_starts_the_cooldown_of_all_its_unpaired_addresses():
     usage, ips = Usage(), (bytes(4), bytes(16))
     body = msgspec.structs.replace(live(E1, 9).body, ips=ips, apart=(9, 16))
     usage.observe(msgspec.structs.replace(live(E1, 9), body=body), 0.0)

@@ -40,7 +40,7 @@ def owner(book, ip, network):
     return book.owner_of(NET, Layout.build(NET, network).index_of(ip))
 
 
-def test_an_added_v4_subnet_is_a_space_of_its_own_and_shares_the_v6_one():
+def test_added_ipv4_subnet_gets_new_indices_and_shares_the_ipv6_subnet():
     network = blue(V4, V6)
     opens = plan(network, "10.2.0.0/24", gateways=("10.2.0.254",))
     start = V4_START + int(ipaddress.ip_address("10.2.0.0"))
@@ -53,7 +53,7 @@ def test_an_added_v4_subnet_is_a_space_of_its_own_and_shares_the_v6_one():
     assert layout.index_of("fd00:1::100:a02:5") == layout.index_of("10.2.0.5")
 
 
-def test_a_pair_goes_together_and_a_v6_only_network_grows_by_v6():
+def test_ipv6_subnet_is_added_paired_with_ipv4_or_alone_in_an_ipv6_network():
     (four, six) = plan(blue(V4, V6), "fd00:2::/120", "10.2.0.0/24")
     assert (four.cidr, six.cidr) == ("10.2.0.0/24", "fd00:2::/120")
     assert four.start == six.start
@@ -73,13 +73,13 @@ def test_a_pair_goes_together_and_a_v6_only_network_grows_by_v6():
         (blue(), (), "no subnet was specified"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_added_is_refused(network, texts, line):
+def test_invalid_subnet_addition_is_refused_with_the_reason(network, texts, line):
     with pytest.raises(BadRequest) as caught:
         plan(network, *texts)
     assert caught.value.what == line
 
 
-def test_a_grant_that_opens_a_subnet_gives_its_space_to_the_creator_to_hand_on():
+def test_creator_owns_an_added_subnet_and_distributes_its_blocks():
     root = opening("10.2.0.0/24")
     network = with_added_subnets(blue(), [root])
     space = Layout.build(NET, network).spaces[1]
@@ -92,7 +92,7 @@ def test_a_grant_that_opens_a_subnet_gives_its_space_to_the_creator_to_hand_on()
     assert not book.quarantined(NET)
 
 
-def test_added_subnets_stay_in_the_order_of_their_addition_whatever_order_their_grants_came_in():
+def test_order_of_added_subnets_is_independent_of_grant_arrival_order():
     first = opening("10.9.0.0/24")
     second = opening("10.2.0.0/24", after=first)
     third = opening("10.5.0.0/24", after=second)
@@ -119,13 +119,13 @@ def test_added_subnets_stay_in_the_order_of_their_addition_whatever_order_their_
         (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.2.0.1", 7),)), "its address space does not match its subnets"),
     ],
 )  # fmt: skip
-def test_a_grant_that_may_not_open_what_it_says_counts_for_nobody(grant, why):
+def test_invalid_or_unauthorised_grant_adds_no_subnet(grant, why):
     book = book_of(GENESIS, grant)
     assert book.invalid == {grant_id(grant): why}
     assert book.opened(NET) == []
 
 
-def test_only_a_root_is_followed_by_a_grant_that_opens():
+def test_grant_adds_a_subnet_only_if_its_parent_is_a_root_grant():
     dealt = Grant(NET, 128, 128, A, A, grant_id(GENESIS))
     book = book_of(GENESIS, dealt, opening("10.2.0.0/24", after=dealt))
     assert book.opened(NET) == []
@@ -139,7 +139,7 @@ def test_only_a_root_is_followed_by_a_grant_that_opens():
         (("10.2.0.0/24", "fd00:2::/48"), ("10.3.0.0/24", "fd00:2:0:1::/64")),
     ],
 )
-def test_overlapping_subnets_of_a_cloned_creator_are_given_to_nobody_and_named(one, other):
+def test_overlapping_subnets_added_by_a_cloned_host_are_quarantined(one, other):
     """Whatever order the grants came in, those that hand the space on included."""
     first, second = opening(*one), opening(*other)
     dealt = Grant(NET, first.start + 128, 64, B, A, grant_id(first))
@@ -166,7 +166,7 @@ def test_overlapping_subnets_of_a_cloned_creator_are_given_to_nobody_and_named(o
         (("fd00:2::/64",), ("fd00:2::/48",)),
     ],
 )
-def test_a_network_goes_on_though_its_cloned_creator_opened_one_subnet_in_another(one, other):
+def test_addresses_stay_valid_after_a_cloned_host_adds_nested_subnets(one, other):
     own = blue(V6) if ":" in one[0] else blue()
     grants = [opening(*texts, network=own) for texts in (one, other)]
     for order in (grants, grants[::-1]):
@@ -179,17 +179,17 @@ def test_a_network_goes_on_though_its_cloned_creator_opened_one_subnet_in_anothe
             assert last.packed in layout.ips(index)
 
 
-def test_other_subnets_of_a_creator_that_forgot_are_no_contradiction():
+def test_independently_added_disjoint_subnets_do_not_conflict():
     book = book_of(GENESIS, opening("10.2.0.0/24"), opening("10.3.0.0/24"))
     assert len(book.opened(NET)) == 2
     assert not book.quarantined(NET)
 
 
-def test_a_grant_that_opens_nothing_has_the_id_that_it_always_had():
+def test_id_of_a_grant_without_subnets_is_stable_across_releases():
     assert grant_id(GENESIS).hex() == "24f3e2ef9299c9cd1fd2713895869ae1"
 
 
-def test_a_genesis_grant_covers_all_spaces_of_a_network_made_with_several_subnets():
+def test_root_grant_covers_all_initial_subnets_of_a_network():
     network = blue(V4, Subnet("10.2.0.0/25", "10.2.0.1", 256))
     layout = Layout.build(NET, network)
     root = genesis(NET, layout.end, A, [A, B])
@@ -203,12 +203,12 @@ def test_a_genesis_grant_covers_all_spaces_of_a_network_made_with_several_subnet
     ]
 
 
-def test_the_place_and_the_id_of_an_added_subnet_are_fixed_for_all_versions():
+def test_start_index_and_id_of_an_added_subnet_are_stable_across_releases():
     grant = opening("fd00:2::/64", network=blue(V6))
     assert (grant.start, grant_id(grant).hex()) == (0x10F961D45E000000, "1cb20a617cb9850ab31cebc695de0c8d")
 
 
-def test_a_pair_has_as_many_indices_as_its_ipv4_subnet():
+def test_dual_stack_subnet_pair_has_the_size_of_its_ipv4_subnet():
     assert space_size(plan(blue(), "10.2.0.0/15", "fd00:2::/64")[::-1]) == 2**17
 
 
@@ -219,13 +219,13 @@ def test_a_pair_has_as_many_indices_as_its_ipv4_subnet():
         ({"start": 0}, "its address space does not match its subnets"),
     ],
 )
-def test_both_subnets_of_a_pair_are_checked(changed, why):
+def test_both_subnets_of_an_added_dual_stack_pair_are_validated(changed, why):
     four, six = plan(blue(), "10.2.0.0/24", "fd00:2::/64")
     grant = opening("10.2.0.0/24", opens=(four, msgspec.structs.replace(six, **changed)))
     assert book_of(GENESIS, grant).invalid == {grant_id(grant): why}
 
 
-def test_of_added_subnets_only_those_that_overlap_are_named_with_what_they_share():
+def test_only_overlapping_added_subnets_are_quarantined():
     first = opening("10.2.0.0/23")
     other = opening("10.3.0.0/24", after=first)
     inner = opening("10.2.1.0/24", after=other)
@@ -235,7 +235,7 @@ def test_of_added_subnets_only_those_that_overlap_are_named_with_what_they_share
     assert book.genesis(NET) == GENESIS
 
 
-def test_all_that_a_grant_says_of_each_subnet_is_in_its_id():
+def test_grant_id_depends_on_every_field_of_its_added_subnets():
     grant, replace = opening("10.2.0.0/24", "fd00:2::/64"), msgspec.structs.replace
     four, six = grant.opens
     others = (six, replace(six, cidr="fd00:2::/63"), replace(six, gateway="fd00:2::9"), replace(six, start=1))
@@ -245,7 +245,7 @@ def test_all_that_a_grant_says_of_each_subnet_is_in_its_id():
 @pytest.mark.parametrize(
     "cidrs", [("10.2.0.0/24", "10.3.0.0/24", "10.4.0.0/24"), ("10.2.0.0/24", "10.2.0.0/23", "10.2.0.0/22")]
 )
-def test_each_pair_of_overlapping_subnets_is_named_once_and_alike_on_all_hosts(cidrs):
+def test_each_pair_of_overlapping_subnets_is_reported_once_in_a_stable_order(cidrs):
     grants = sorted((opening(cidr, f"fd00:2::/{64 - n}") for n, cidr in enumerate(cidrs)), key=grant_id)
     for order in (grants, grants[::-1]):
         book = book_of(GENESIS, *order)
@@ -255,6 +255,6 @@ def test_each_pair_of_overlapping_subnets_is_named_once_and_alike_on_all_hosts(c
         assert (book.genesis(NET), book.opened(NET)) == (GENESIS, grants)
 
 
-def test_a_network_gets_every_subnet_of_every_grant():
+def test_network_includes_the_subnets_added_by_all_its_grants():
     pair, single = opening("10.2.0.0/24", "fd00:2::/64"), opening("10.3.0.0/24")
     assert with_added_subnets(blue(), [pair, single]).subnets == (V4, *pair.opens, *single.opens)

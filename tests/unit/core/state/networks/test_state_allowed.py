@@ -4,21 +4,21 @@ from meshd.core.state.networks.allowed import allowed, parse
 from meshd.errors import BadRequest
 
 
-def test_words_are_read_in_any_order_and_once():
+def test_allow_option_ignores_order_and_duplicates():
     assert parse("dhcp-server , forwarding,forwarding") == ("forwarding", "dhcp-server")
 
 
 @pytest.mark.parametrize("text", ["", "everything", "forwarding,", "forwarding;dhcp-server"])
-def test_a_word_that_means_nothing_is_refused_naming_all_that_do(text):
+def test_unknown_allow_value_is_refused_with_the_valid_values(text):
     with pytest.raises(BadRequest) as refused:
         parse(text)
     assert refused.value.hint == "known: forwarding, router-advertisements, dhcp-server"
 
 
-def test_the_network_and_the_endpoint_each_allow_something_and_unknown_words_nothing():
+def test_network_and_endpoint_allow_options_are_combined_ignoring_unknown_values():
     assert allowed({"allow": "forwarding,teleporting"}, ("dhcp-server",)) == {"forwarding", "dhcp-server"}
     assert allowed({}) == frozenset()
 
 
-def test_a_word_beside_a_space_allows_what_it_says():
+def test_allow_option_ignores_spaces_around_values():
     assert allowed({"allow": "dhcp-server , forwarding"}) == {"forwarding", "dhcp-server"}

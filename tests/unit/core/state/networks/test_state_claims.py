@@ -16,7 +16,7 @@ __all__ = ["cluster"]
 NET = b"n" * 16
 
 
-async def test_a_subnet_that_was_added_stays_taken_when_the_networks_record_changes(cluster):
+async def test_added_subnet_stays_claimed_when_the_network_record_changes(cluster):
     network = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), 7, 1450, creator=PEER)
     root = genesis(NET, 256, PEER, ())
     opens = plan_addition(NET, network, parse_subnets(["10.2.0.0/24"], "add-subnet"), ())
@@ -32,7 +32,7 @@ async def test_a_subnet_that_was_added_stays_taken_when_the_networks_record_chan
     assert [subnet.cidr for subnet in cluster.networks[NET].subnets] == both
 
 
-def test_all_subnets_of_a_network_are_taken_until_it_goes_and_namesakes_are_all_found():
+def test_subnets_stay_claimed_until_removal_even_if_networks_share_a_name():
     cidrs, other = ["10.1.0.0/24", "fd00::/64"], b"o" * 16
     network = Network("blue", "overlay", tuple(Subnet(cidr, "") for cidr in cidrs))
     claims = Claims([(NET, network), (other, Network("blue", "overlay", ()))])

@@ -25,7 +25,7 @@ def found(*networks, by=find_conflicts):
     return by(dict(zip(IDS, networks, strict=False)))
 
 
-def test_two_of_one_vni_and_two_that_share_addresses_are_found():
+def test_networks_with_the_same_vni_or_overlapping_subnets_conflict():
     assert found(net("10.1.0.0/24", vni=7), net("10.2.0.0/24", vni=7), net("10.3.0.0/24", vni=8)) == [
         NetworkConflict(IDS[0], IDS[1], "vni 7")
     ]
@@ -37,7 +37,7 @@ def test_two_of_one_vni_and_two_that_share_addresses_are_found():
     ]
 
 
-def test_what_a_host_can_have_side_by_side_is_not():
+def test_disjoint_networks_and_macvlan_networks_can_coexist_on_a_host():
     assert found(net("10.1.0.0/24", vni=1), net("10.1.1.0/24", vni=2), net("fd00::/64", vni=3)) == []
     assert found(net("192.0.2.0/24", driver="macvlan"), net("192.0.2.0/25", driver="macvlan")) == []
     assert found(net("10.1.0.0/24", driver="bridge"), net("10.2.0.0/24", driver="bridge")) == [], (
@@ -45,7 +45,7 @@ def test_what_a_host_can_have_side_by_side_is_not():
     )
 
 
-def test_two_that_give_out_the_same_addresses_of_a_lan_are_found():
+def test_networks_that_allocate_the_same_lan_addresses_conflict():
     twice = found(lan("192.0.2.0/24"), lan("192.0.2.0/24", parent="eth1", driver="ipvlan"), by=lan_conflicts)
     assert twice == [NetworkConflict(IDS[0], IDS[1], "192.0.2.0/24")]
     ranged = lan("192.0.2.0/24", "fd00::/64", ip_range=("192.0.2.64/26",))
@@ -63,7 +63,7 @@ def test_two_that_give_out_the_same_addresses_of_a_lan_are_found():
     )
 
 
-def test_parts_of_a_lan_that_do_not_meet_and_networks_that_are_none_are_not():
+def test_disjoint_ip_ranges_and_overlays_cause_no_lan_conflict():
     halves = [lan("192.0.2.0/24", ip_range=(part,)) for part in ("192.0.2.64/26", "192.0.2.128/26")]
     assert found(*halves, by=lan_conflicts) == []
     halves = [
@@ -74,7 +74,7 @@ def test_parts_of_a_lan_that_do_not_meet_and_networks_that_are_none_are_not():
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.integers(24, 28)), max_size=30))
-def test_it_finds_one_where_and_only_where_two_overlap(drawn):
+def test_conflict_is_reported_exactly_when_subnets_overlap(drawn):
     prefixes = [
         ipaddress.ip_network((int(ipaddress.ip_address("10.0.0.0")) + at, bits), strict=False)
         for at, bits in drawn
@@ -92,17 +92,17 @@ def test_it_finds_one_where_and_only_where_two_overlap(drawn):
     assert {id_ for pair in got for id_ in pair} == {id_ for pair in overlapping for id_ in pair}
 
 
-def test_rivals_are_the_same_in_whatever_order_networks_are_known():
+def test_conflicts_are_independent_of_network_order():
     assert find_conflicts({IDS[1]: net(vni=7), IDS[0]: net(vni=7)}) == [
         NetworkConflict(IDS[0], IDS[1], "vni 7")
     ]
 
 
-def test_a_network_is_not_its_own_rival_nor_one_by_what_is_no_prefix():
+def test_network_conflicts_neither_with_itself_nor_with_a_zero_length_prefix():
     assert found(net("10.1.0.0/24", "10.1.0.0/25", vni=1), net("0.0.0.0/0", vni=2)) == []
 
 
-def test_two_on_one_lan_are_told_once_however_many_other_lans_there_are():
+def test_lan_conflict_is_reported_once_regardless_of_other_lans():
     for parent in (None, "eth0.10"):
         twins = [lan("192.0.2.0/24", parent=parent)] * 2
         assert found(*twins, lan("10.1.0.0/24", parent="eth1"), by=lan_conflicts) == [
@@ -110,7 +110,7 @@ def test_two_on_one_lan_are_told_once_however_many_other_lans_there_are():
         ]
 
 
-def test_a_subnet_that_gives_out_nothing_has_no_rival():
+def test_subnet_without_allocatable_addresses_causes_no_lan_conflict():
     ranged = lan("192.0.2.0/24", "fd00::/64", ip_range=("fd00::100/120",))
     ranged = msgspec.structs.replace(
         ranged, subnets=(*ranged.subnets, Subnet("10.2.0.0/24", "10.2.0.1", 256))
@@ -118,7 +118,7 @@ def test_a_subnet_that_gives_out_nothing_has_no_rival():
     assert found(ranged, lan("192.0.2.0/24"), by=lan_conflicts) == []
 
 
-def test_any_subnet_of_a_network_may_have_a_rival():
+def test_conflict_in_a_second_subnet_is_detected():
     for make, by in ((net, find_conflicts), (lan, lan_conflicts)):
         one = make("10.1.0.0/24")
         one = msgspec.structs.replace(

@@ -28,7 +28,7 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
         (YARD, {"driver": "macvlan", "parent": "eth0"}, "mode is vepa, not bridge"),
     ],
 )
-def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, words):
+def test_docker_request_with_different_settings_is_refused_showing_both_values(network, asked, words):
     with pytest.raises(Conflict) as caught:
         check_kind(network, NetworkRequest("n", **asked))
     assert caught.value.what == f"network {network.name} already has subnet 10.1.0.0/24; its {words}"
@@ -36,7 +36,7 @@ def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, w
 
 
 @pytest.mark.parametrize("option", ["host-access", "broadcast", "encrypted"])
-def test_a_switch_that_is_turned_off_does_not_fit_a_network_that_has_it_on(option):
+def test_disabled_docker_option_conflicts_with_a_network_that_enables_it(option):
     network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
     with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
         check_kind(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
@@ -45,7 +45,7 @@ def test_a_switch_that_is_turned_off_does_not_fit_a_network_that_has_it_on(optio
 V6 = Subnet("fd00:1::/64", "fd00:1::1")
 
 
-def test_what_docker_leaves_open_or_says_alike_fits():
+def test_omitted_or_equal_docker_options_match_the_existing_network():
     rich = replace(
         BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "x"}
     )
@@ -69,7 +69,7 @@ def test_what_docker_leaves_open_or_says_alike_fits():
         (BLUE, {"ipv6": True}, "has no IPv6 subnet"),
     ],
 )
-def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, words):
+def test_existing_network_that_contradicts_the_docker_request_is_refused(network, wanted, words):
     with pytest.raises(Conflict, match=words):
         check_matches(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
 
@@ -90,7 +90,7 @@ def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, 
         ({"encrypted": "true"}, {}, {"options": {"encrypted": "yes"}}),
     ],
 )
-def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
+def test_docker_options_are_translated_into_the_network_request(options, wanted, asked):
     assert read(
         CreateArguments("0123456789ABCDEF", options, (V4, Subnet(V6.cidr, "")), **wanted)
     ) == NetworkRequest(
@@ -105,12 +105,12 @@ def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
 @pytest.mark.parametrize(
     ("key", "value"), [("speed", "9"), ("broadcast", "2"), ("mtu", "-1"), ("mtu", "²"), ("vni", "1" * 10)]
 )
-def test_an_unknown_option_or_value_is_refused_by_name(key, value):
+def test_unknown_docker_option_or_invalid_value_is_refused_by_name(key, value):
     with pytest.raises(BadRequest, match=f"option {key} "):
         read(CreateArguments("id", {key: value}, (V4,)))
 
 
-def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
+def test_hash_of_the_docker_id_is_stable_and_replaces_an_invalid_name():
     assert record_id("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
     assert read(CreateArguments("-", {}, ())).name == "27c7367e70a1"
     assert read(CreateArguments("a/b", {}, ())).name == record_id("a/b").hex()[:12]
@@ -120,5 +120,5 @@ def test_each_subnet_keeps_dockers_gateway():
     assert read(CreateArguments("id", {}, (V4, V6))).gateways == ("10.1.0.1", "fd00:1::1")
 
 
-def test_a_record_without_a_mode_has_its_drivers_default():
+def test_network_record_without_a_mode_matches_the_drivers_default_mode():
     check_kind(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))

@@ -21,19 +21,19 @@ def host(name, mtu, v6=False):
     return HostFacts(name, bytes(16 if v6 else 4), 4789, mtu)
 
 
-def test_a_vni_follows_from_the_id_and_keeps_off_low_numbers():
+def test_automatic_vni_derives_from_the_network_id_and_avoids_low_numbers():
     drawn = [plan_vni(bytes([n]) * 16, None, Claims()) for n in range(100)]
     assert drawn == [plan_vni(bytes([n]) * 16, None, Claims()) for n in range(100)]
     assert len(set(drawn)) > 95
     assert all(VNI_MIN <= vni <= VNI_MAX for vni in drawn)
 
 
-def test_a_vni_in_use_is_stepped_over():
+def test_automatic_vni_skips_numbers_in_use():
     first = plan_vni(A, None, Claims())
     assert plan_vni(A, None, Claims([network("blue", first), network("red", first + 1)])) == first + 2
 
 
-def test_a_vni_that_a_strangers_device_has_is_stepped_over_or_refused_with_its_name():
+def test_vni_of_a_foreign_device_is_skipped_or_refused_naming_the_device():
     first = plan_vni(A, None, Claims())
     taken = {first: "device vx0 of this host", 42: "device vx1 of this host"}
     assert plan_vni(A, None, Claims(), taken) == first + 1
@@ -41,7 +41,7 @@ def test_a_vni_that_a_strangers_device_has_is_stepped_over_or_refused_with_its_n
         plan_vni(A, 42, Claims(), taken)
 
 
-def test_an_explicit_vni_may_be_low():
+def test_explicit_vni_may_be_below_the_automatic_range():
     assert plan_vni(A, 1, Claims([network("blue", 2)])) == 1
     assert plan_vni(A, VNI_MAX, Claims()) == VNI_MAX
 
@@ -55,7 +55,7 @@ def test_an_explicit_vni_may_be_low():
         (77, Conflict, "vni 77 is used by network blue"),
     ],
 )
-def test_an_impossible_vni_is_refused(vni, error, line):
+def test_out_of_range_or_used_vni_is_refused(vni, error, line):
     with pytest.raises(error) as caught:
         plan_vni(A, vni, Claims([network("blue", 77)]))
     assert caught.value.what == line
@@ -79,7 +79,7 @@ def test_an_impossible_vni_is_refused(vni, error, line):
         ("bridge", None, {A: host("host1", 1200)}, 1200),
     ],
 )
-def test_the_mtu_is_what_the_narrowest_underlay_leaves(driver, wanted, hosts, mtu):
+def test_network_mtu_derives_from_the_smallest_underlay_mtu(driver, wanted, hosts, mtu):
     assert plan_mtu(driver, wanted, ipv6=False, creator=A, hosts=hosts) == mtu
 
 
@@ -114,7 +114,7 @@ def test_the_mtu_is_what_the_narrowest_underlay_leaves(driver, wanted, hosts, mt
         ("bridge", 0, False, {}, "mtu 0 is too small: IPv4 (RFC 791) needs 576"),
     ],
 )  # fmt: skip
-def test_an_mtu_that_cannot_work_is_refused_with_the_numbers(driver, wanted, ipv6, hosts, line):
+def test_unworkable_mtu_is_refused_with_the_sizes_involved(driver, wanted, ipv6, hosts, line):
     with pytest.raises(BadRequest) as caught:
         plan_mtu(driver, wanted, ipv6=ipv6, creator=A, hosts=hosts)
     assert caught.value.what == line
@@ -129,7 +129,7 @@ def test_an_mtu_that_cannot_work_is_refused_with_the_numbers(driver, wanted, ipv
         ("bridge", 1250, "use --mtu 1280 or more"),
     ],
 )  # fmt: skip
-def test_where_ipv6_does_not_fit_the_underlay_what_works_is_named(driver, wanted, remedy):
+def test_underlay_mtu_too_small_for_ipv6_is_refused_with_a_remedy(driver, wanted, remedy):
     narrow = {A: host("host1", 1250)}
     with pytest.raises(BadRequest, match=r"IPv6 .RFC 8200. needs 1280") as caught:
         plan_mtu(driver, wanted, ipv6=True, creator=A, hosts=narrow)
@@ -138,7 +138,7 @@ def test_where_ipv6_does_not_fit_the_underlay_what_works_is_named(driver, wanted
     assert plan_mtu(driver, None, ipv6=False, creator=A, hosts=narrow) in (1200, 1250)
 
 
-def test_the_smallest_mtus_are_allowed():
+def test_minimum_ipv4_and_ipv6_mtus_are_accepted():
     assert plan_mtu("overlay", 576, ipv6=False, creator=A, hosts={}) == 576
     assert plan_mtu("overlay", 1280, ipv6=True, creator=A, hosts={}) == 1280
 
@@ -152,7 +152,7 @@ def test_automatic_vnis_wrap_around_until_all_are_in_use(monkeypatch):
         plan_vni(A, None, Claims(), dict.fromkeys(numbers, "a device"))
 
 
-def test_what_just_fits_is_allowed():
+def test_mtu_exactly_at_the_limit_is_accepted():
     assert plan_mtu("bridge", 65535, ipv6=False, creator=A, hosts={}) == 65535
     assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={A: host("host1", 1330)}) == 1280
     assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={}, encrypted=True) == 1370
@@ -188,7 +188,9 @@ def test_what_just_fits_is_allowed():
         ),
     ],
 )
-def test_where_ipv4_does_not_fit_what_works_is_named(driver, wanted, underlay, encrypted, why, hint):
+def test_underlay_mtu_too_small_for_ipv4_is_refused_with_a_remedy(
+    driver, wanted, underlay, encrypted, why, hint
+):
     with pytest.raises(BadRequest, match=f"{why}$") as caught:
         plan_mtu(
             driver, wanted, ipv6=False, creator=A, hosts={A: host("host1", underlay)}, encrypted=encrypted

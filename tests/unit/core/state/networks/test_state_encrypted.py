@@ -14,7 +14,7 @@ V4, V6 = bytes(4), bytes(16)
     ("underlay", "address", "mtu"),
     [(1500, V4, 1370), (1500, V6, 1338), (9000, V4, 8858), (1420, V4, 1290), (1419, V4, 1274)],
 )
-def test_a_container_gets_what_fits_without_fragments(underlay, address, mtu):
+def test_encrypted_network_mtu_fits_the_underlay_without_fragmentation(underlay, address, mtu):
     assert underlay - overlay_overhead(underlay, address, encrypted=True) == mtu
     in_tunnel = mtu + 70
     assert in_tunnel % 16 == 0, "a host with a wider underlay fills packets up to 16 bytes"
@@ -23,7 +23,7 @@ def test_a_container_gets_what_fits_without_fragments(underlay, address, mtu):
     assert underlay - 16 < overlay_needs(mtu, address, encrypted=True) <= underlay
 
 
-def test_a_network_in_clear_pays_for_vxlan_alone():
+def test_unencrypted_network_has_only_vxlan_overhead():
     assert [overlay_overhead(1500, address, encrypted=False) for address in (V4, V6)] == [50, 70]
     assert [overlay_needs(1450, address, encrypted=False) for address in (V4, V6)] == [1500, 1520]
 
@@ -32,14 +32,14 @@ def test_a_network_in_clear_pays_for_vxlan_alone():
     ("said", "meant"),
     [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", None), ("false", None), ("aes", "aes")],
 )
-def test_the_option_has_one_spelling_in_records(said, meant):
+def test_encrypted_option_is_normalised_before_it_is_stored(said, meant):
     assert normalise_switches({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
         {"encrypted": meant} if meant else {}
     )
     assert normalise_switches({}) == {}
 
 
-def test_a_packet_needs_room_for_wireguards_padding():
+def test_required_underlay_mtu_includes_wireguard_padding():
     assert [overlay_needs(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [1484, 1500, 1500]
 
 

@@ -45,16 +45,16 @@ def made(**asked):
         LAN,
     ],
 )  # fmt: skip
-def test_the_same_request_makes_the_same_network(asked):
+def test_repeated_create_request_matches_the_existing_network(asked):
     assert differences(made(**asked), NetworkRequest("blue", **asked)) == []
 
 
-def test_what_the_caller_leaves_open_may_be_anything():
+def test_omitted_settings_match_any_existing_value():
     there = made(subnets=("10.1.0.0/24",), gateways=("10.1.0.9",), vni=7, mtu=1400, labels={"a": "b"})
     assert differences(there, NetworkRequest("blue")) == []
 
 
-def test_what_was_added_since_is_no_difference():
+def test_subnet_added_later_does_not_count_as_a_difference():
     there = made(driver="bridge", subnets=("10.1.0.0/24",))
     added = Subnet("fd00:9::/64", "fd00:9::1", 1 << 40)
     wider = type(there)(
@@ -94,16 +94,16 @@ def test_what_was_added_since_is_no_difference():
         ({**LAN, "mode": "vepa"}, LAN, "mode is vepa, not bridge"),
     ],
 )
-def test_other_flags_are_named_with_both_values(before, asked, what):
+def test_differing_setting_is_reported_with_both_values(before, asked, what):
     assert differences(made(**before), NetworkRequest("blue", **asked)) == [what]
 
 
-def test_an_address_that_is_none_is_refused_as_at_the_first_time():
+def test_invalid_subnet_is_refused_in_a_repeated_create_request():
     with pytest.raises(BadRequest, match="host bits"):
         differences(made(), NetworkRequest("blue", subnets=("10.1.0.1/24",)))
 
 
-def test_order_spelling_and_repetition_are_no_difference():
+def test_network_comparison_ignores_order_notation_and_duplicates():
     subnets, options = ("10.1.0.0/24", "fd00::/64"), {"default-route": "no", "allow": "forwarding"}
     ranges, exclude = ("FD00::/121", "10.1.0.0/25"), ("fd00::0:9", "10.1.0.9", "10.1.0.9")
     there = made(subnets=subnets, ip_range=ranges, exclude=exclude, options=options)
@@ -112,7 +112,7 @@ def test_order_spelling_and_repetition_are_no_difference():
     assert differences(there, again) == []
 
 
-def test_every_gateway_and_label_is_compared_and_all_differences_are_named():
+def test_all_gateway_and_label_differences_are_reported():
     both = {"subnets": ("10.1.0.0/24", "fd00::/64"), "exclude": tuple(f"10.1.0.{n}" for n in range(2, 12))}
     asked = NetworkRequest("blue", gateways=("10.1.0.1", "fd00::9"), labels={"a": "b", "c": "d"}, **both)
     assert differences(made(labels={"a": "b"}, **both), asked) == [

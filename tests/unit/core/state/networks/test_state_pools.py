@@ -23,7 +23,7 @@ def taken(*prefixes):
 
 
 @pytest.mark.parametrize(("driver", "length"), [("overlay", 20), ("bridge", 24)])
-def test_a_default_subnet_is_cut_from_the_pool_by_hash_of_the_id(driver, length):
+def test_default_subnet_is_chosen_from_the_pool_by_network_id_hash(driver, length):
     chosen = [default_v4(network, driver, POOL, []) for network in NETS]
     assert {prefix.prefixlen for prefix in chosen} == {length}
     assert all(prefix.subnet_of(net(POOL[0])) for prefix in chosen)
@@ -38,7 +38,7 @@ def test_a_default_subnet_is_cut_from_the_pool_by_hash_of_the_id(driver, length)
         [["10.0.0.0/22"], ["10.0.0.0/23", "10.0.3.0/24", "10.0.2.0/26"], ["10.0.2.0/25", "10.0.0.0/24"]]
     ),
 )
-def test_a_default_is_free_and_is_found_wherever_one_is_free(network, used, pools):
+def test_free_default_subnet_is_found_whenever_the_pool_has_one(network, used, pools):
     blocked = [
         ipaddress.ip_network((int(ipaddress.ip_address("10.0.0.0")) + at, length), strict=False)
         for at, length in used
@@ -55,7 +55,7 @@ def test_a_default_is_free_and_is_found_wherever_one_is_free(network, used, pool
         assert not candidates
 
 
-def test_an_overlay_is_laid_over_no_other_hosts_bridge_network_as_long_as_there_is_room():
+def test_default_overlay_and_bridge_subnets_stay_disjoint_while_the_pool_has_room():
     pools = [*POOL, "172.16.0.0/12"]
     overlays = [default_v4(network, "overlay", pools, []) for network in NETS]
     bridges = [default_v4(network, "bridge", pools, []) for network in NETS]
@@ -68,7 +68,7 @@ def test_an_overlay_is_laid_over_no_other_hosts_bridge_network_as_long_as_there_
     assert default_v4(NETS[0], "overlay", ["10.0.0.0/16"], taken(half)).subnet_of(other)
 
 
-def test_every_free_prefix_of_a_pool_is_given_before_none_is_left():
+def test_pool_is_exhausted_only_after_every_prefix_is_allocated():
     given_ = []
     for network in NETS[:16]:
         given_.append(default_v4(network, "overlay", ["10.0.0.0/16"], taken(*given_)))
@@ -82,17 +82,17 @@ def test_every_free_prefix_of_a_pool_is_given_before_none_is_left():
     assert caught.value.hint == "pass --subnet, remove networks, or extend pools.v4 in the configuration"
 
 
-def test_an_empty_pool_is_named():
+def test_empty_subnet_pool_error_names_the_setting():
     with pytest.raises(Unavailable, match=r"no subnet: pools\.v4 is empty"):
         default_v4(NETS[0], "overlay", [], [])
 
 
-def test_a_pool_smaller_than_a_subnet_is_given_whole():
+def test_pool_smaller_than_the_default_subnet_is_allocated_whole():
     for driver in ("overlay", "bridge"):
         assert default_v4(NETS[0], driver, ["192.168.7.0/24"], []) == net("192.168.7.0/24")
 
 
-def test_the_v6_default_is_a_64_of_the_pool_or_of_the_clusters_ula():
+def test_default_ipv6_subnet_comes_from_the_pool_or_the_cluster_ula():
     secret = b"s" * 32
     assert default_v6(NETS[0], "overlay", ["2001:db8::/60"], secret, []).subnet_of(net("2001:db8::/60"))
     chosen = default_v6(NETS[0], "overlay", [], secret, [])
@@ -101,20 +101,20 @@ def test_the_v6_default_is_a_64_of_the_pool_or_of_the_clusters_ula():
     assert default_v6(NETS[0], "overlay", [], secret, taken(chosen)) != chosen
 
 
-def test_a_half_taken_v6_pool_is_searched_in_steps_of_what_is_taken():
+def test_ipv6_pool_search_skips_a_large_used_prefix_in_one_step():
     """A /16 has 2**48 prefixes; probing one by one would not end."""
     low, high = net("fd00::/16").subnets(new_prefix=17)
     for network in NETS:
         assert default_v6(network, "overlay", ["fd00::/16"], b"", taken(low)).subnet_of(high)
 
 
-def test_ula48_follows_from_the_secret_and_is_locally_assigned():
+def test_cluster_ula_prefix_derives_from_the_cluster_secret():
     assert ula48(b"a" * 32) == ula48(b"a" * 32) != ula48(b"b" * 32)
     assert ula48(b"a" * 32).subnet_of(net("fd00::/8"))
     assert ula48(b"a" * 32).prefixlen == 48
 
 
-def test_a_clusters_ula_is_fixed_for_all_versions():
+def test_cluster_ula_prefix_is_stable_across_releases():
     assert ula48(b"a" * 32) == net("fdf7:c6cb:7567::/48")
 
 
@@ -126,7 +126,7 @@ def test_overlays_take_the_lower_half_of_the_pools_and_bridges_the_upper(driver,
 
 
 @pytest.mark.parametrize("free", range(8))
-def test_the_last_free_prefix_is_found_though_what_is_taken_reaches_beyond_a_pool(free):
+def test_last_free_prefix_is_found_when_used_prefixes_extend_beyond_the_pool(free):
     pools = ["10.0.8.0/23", "10.0.0.0/22", "10.0.12.0/23"]
     wanted = [prefix for pool in pools for prefix in net(pool).subnets(new_prefix=24)][free]
     others = taken(*net("10.0.0.0/16").address_exclude(wanted))
@@ -142,7 +142,7 @@ def test_the_last_free_prefix_is_found_though_what_is_taken_reaches_beyond_a_poo
         (2, "10.0.0.0/12 fd00:1::/64"),
     ],
 )
-def test_of_too_many_routes_those_in_the_pools_come_first_and_the_longest_are_widened(most, told):
+def test_route_summary_prefers_pool_routes_and_aggregates_the_longest_prefixes(most, told):
     routes = [
         "192.0.2.0/24",
         "fd00:1::/64",

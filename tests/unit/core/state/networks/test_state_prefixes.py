@@ -25,7 +25,7 @@ few = st.tuples(st.integers(0, 255), st.integers(24, 32)).map(
 
 
 @given(st.lists(few, max_size=12), st.lists(few, max_size=6), few)
-def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, wanted):
+def test_overlapping_prefix_is_found_whenever_one_exists(kept, gone, wanted):
     taken = Prefixes(UsedPrefix(prefix, str(prefix)) for prefix in [*kept, *gone])
     for prefix in gone:
         taken.remove(UsedPrefix(prefix, str(prefix)))
@@ -40,7 +40,7 @@ def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, want
         assert all(any(net((at, 32)).overlaps(prefix) for prefix in kept) for at in inside)
 
 
-def test_the_families_are_apart_and_each_has_its_words():
+def test_overlap_lookup_names_the_user_of_an_ipv4_or_ipv6_prefix():
     known = [Prefixes([UsedPrefix(net("10.0.0.0/16"), "a"), UsedPrefix(net("fd00::/64"), "b")])]
     known.append(Prefixes([UsedPrefix(net("10.1.0.0/24"), "c")]))
     assert find_overlap(net("10.1.0.0/16"), known).what == "c"
@@ -48,7 +48,7 @@ def test_the_families_are_apart_and_each_has_its_words():
     assert find_overlap(net("10.2.0.0/16"), known) is None
 
 
-def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
+def test_shared_prefix_stays_used_until_both_users_are_removed():
     first, second = UsedPrefix(net("10.0.0.0/24"), "one"), UsedPrefix(net("10.0.0.0/24"), "other")
     taken = Prefixes([first, second])
     taken.remove(first)
@@ -69,7 +69,7 @@ def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
         ("", None),
     ],
 )
-def test_default_routes_and_nonsense_take_nothing(text, prefix):
+def test_default_routes_and_invalid_text_do_not_count_as_used_prefixes(text, prefix):
     found = parse_used_prefix(text, "route")
     assert found == (UsedPrefix(net(prefix), "route") if prefix else None)
 
@@ -78,13 +78,13 @@ def prefixes(*texts):
     return Prefixes(UsedPrefix(net(text), text) for text in texts)
 
 
-def test_the_largest_around_a_prefix_is_named_and_a_neighbour_is_not():
+def test_overlap_lookup_returns_the_largest_enclosing_prefix_and_no_adjacent_prefix():
     taken = prefixes("10.1.1.0/24", "10.1.0.0/16")
     assert taken.overlapping(net("10.1.1.128/25")).what == "10.1.0.0/16"
     assert taken.overlapping(net("10.0.0.0/16")) is None
 
 
-def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
+def test_free_prefix_search_skips_contiguous_used_prefixes():
     taken = [
         prefixes("10.0.0.0/25"),
         prefixes("10.0.0.0/24", "10.0.2.0/24", "10.0.1.0/24", "10.0.0.64/26", "10.0.4.0/24"),
@@ -96,7 +96,7 @@ def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
     assert taken[1].overlapping(net("10.0.2.128/25")).what == "10.0.2.0/24"
 
 
-def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_named():
+def test_prefix_keeps_its_first_user_when_other_prefixes_are_removed():
     taken = prefixes("10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24")
     taken.add(UsedPrefix(net("10.0.2.0/24"), "later"))
     for text in ("10.0.0.0/24", "10.0.1.0/24"):
@@ -104,7 +104,7 @@ def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_
     assert {taken.overlapping(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}
 
 
-def test_prefixes_that_were_added_and_removed_leave_no_ranges():
+def test_added_and_removed_prefixes_leak_no_memory():
     taken = Prefixes()
     for number in range(0, 100, 2):
         used = UsedPrefix(net(f"10.{number}.0.0/16"), "network")

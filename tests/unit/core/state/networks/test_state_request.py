@@ -63,7 +63,7 @@ def plan(name="green", builtin=False, networks=(BLUE, LOCAL, GONE), pools=None, 
     )
 
 
-def test_an_overlay_asked_for_by_name_alone_gets_everything_else_chosen():
+def test_overlay_requested_by_name_only_gets_default_subnet_vni_and_mtu():
     network = plan()
     (subnet,) = network.subnets
     assert ipaddress.ip_network(subnet.cidr).prefixlen == 20
@@ -82,7 +82,7 @@ def test_an_overlay_asked_for_by_name_alone_gets_everything_else_chosen():
     assert Layout.build(ID, network).spaces[0].size == 4096
 
 
-def test_a_bridge_has_no_vni_and_its_own_hosts_mtu():
+def test_bridge_network_has_no_vni_and_uses_the_local_mtu():
     network = plan(driver="bridge", ipv6=True, internal=True, labels={"team": "a"})
     assert (network.vni, network.mtu, network.internal, network.labels) == (0, 1500, True, {"team": "a"})
     v4, v6 = (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
@@ -91,7 +91,7 @@ def test_a_bridge_has_no_vni_and_its_own_hosts_mtu():
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_a_network_that_is_the_lan_gets_an_ipv6_subnet_as_any_does(driver):
+def test_lan_network_gets_a_default_ipv6_subnet_from_the_cluster_ula(driver):
     _, v6 = plan(driver=driver, subnets=("10.45.0.0/24",), ipv6=True).subnets
     assert ipaddress.ip_network(v6.cidr).subnet_of(ula48(SECRET))
 
@@ -108,7 +108,7 @@ def test_a_network_that_is_the_lan_gets_an_ipv6_subnet_as_any_does(driver):
         (("fd00:1::/64", "172.16.0.0/24"), False, [4, 6]),
     ],
 )
-def test_families_follow_from_what_was_asked(subnets, ipv6, versions):
+def test_address_families_follow_the_requested_subnets_and_ipv6_flag(subnets, ipv6, versions):
     network = plan(subnets=subnets, ipv6=ipv6)
     prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in network.subnets]
     assert [prefix.version for prefix in prefixes] == versions
@@ -116,7 +116,7 @@ def test_families_follow_from_what_was_asked(subnets, ipv6, versions):
     assert network.subnets == plan(subnets=subnets[::-1], ipv6=ipv6).subnets
 
 
-def test_defaults_keep_clear_of_networks_of_all_hosts_routes_and_of_this_hosts_own():
+def test_default_subnet_avoids_existing_networks_and_all_hosts_routes():
     pools = PoolSettings(v4=("10.0.0.0/15",))
     half = ipaddress.ip_network("10.1.0.0/16")
     chosen = ipaddress.ip_network(plan(pools=pools).subnets[0].cidr)
@@ -128,26 +128,26 @@ def test_defaults_keep_clear_of_networks_of_all_hosts_routes_and_of_this_hosts_o
         plan(pools=pools, hosts={**HOSTS, A: HostFacts("host1", bytes(4), 4789, 1500, routes=(str(half),))})
 
 
-def test_a_bridge_may_use_what_another_host_routes_but_not_what_its_own_does():
+def test_bridge_subnet_may_overlap_remote_routes_but_not_local_routes():
     assert plan(driver="bridge", subnets=("192.168.5.0/24",)).subnets[0].cidr == "192.168.5.0/24"
     with pytest.raises(Conflict, match=r"overlaps route 192\.168\.0\.0/24 of host1"):
         plan(driver="bridge", subnets=("192.168.0.0/25",))
 
 
-def test_the_daemon_itself_makes_the_built_in_bridge():
+def test_built_in_network_may_use_the_reserved_name_bridge():
     assert plan("bridge", builtin=True, driver="bridge").name == "bridge"
 
 
-def test_a_removed_network_no_longer_holds_its_name():
+def test_name_of_a_removed_network_can_be_reused():
     assert plan("grey").name == "grey"
 
 
-def test_a_host_that_tells_nothing_leaves_the_defaults():
+def test_default_mtu_applies_when_no_host_reports_its_underlay():
     assert plan(hosts={}).mtu == 1450
     assert plan(hosts={}, driver="bridge").mtu == 1500
 
 
-def test_names_may_have_every_allowed_sign():
+def test_network_name_may_contain_every_allowed_character():
     for name in ("a", "0", "a.b-c_d", "x" * 63, "0a" * 16 + "-b"):
         assert plan(name).name == name
 
@@ -220,7 +220,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("request_", "error", "line"), REFUSED)
-def test_a_bad_request_is_refused_in_one_line(request_, error, line):
+def test_invalid_network_request_is_refused_with_a_one_line_error(request_, error, line):
     old = item("old", "172.29.0.0/24", removing=True)
     with pytest.raises(MeshdError) as caught:
         plan(networks=[BLUE, LOCAL, GONE, YARD, old], **request_)
@@ -229,14 +229,14 @@ def test_a_bad_request_is_refused_in_one_line(request_, error, line):
     assert "\n" not in caught.value.what + caught.value.hint
 
 
-def test_a_peers_unreadable_network_does_not_keep_this_host_from_making_one():
+def test_peers_malformed_network_does_not_block_network_creation():
     strange = msgspec.structs.replace(
         BLUE.body, name="odd", subnets=(Subnet("rubbish", ""), Subnet("::/0", ""))
     )
     assert plan(networks=[msgspec.structs.replace(BLUE, body=strange)]).name == "green"
 
 
-def test_the_body_of_a_request_is_strict():
+def test_request_json_with_unknown_missing_or_mistyped_fields_is_refused():
     body = msgspec.json.decode(
         b'{"name":"x","subnets":["10.1.0.0/24"],"mtu":null,"labels":{}}', type=NetworkRequest
     )
@@ -256,16 +256,14 @@ def test_the_body_of_a_request_is_strict():
         ("10.8.0.0/16", None),
     ],
 )
-def test_taken_prefixes_say_whose_they_are(prefix, whose):
+def test_used_prefix_names_its_network_or_route(prefix, whose):
     taken = taken_prefixes(claims([BLUE, GONE]), HOSTS.values())
     found = find_overlap(ipaddress.ip_network(prefix), taken)
     assert (found and found.what) == whose
 
 
 @pytest.mark.parametrize(("driver", "mode"), [("macvlan", "bridge"), ("ipvlan", "l2")])
-def test_a_network_that_is_the_lan_may_have_the_subnet_that_hosts_route_and_says_how_it_is_on_it(
-    driver, mode
-):
+def test_lan_network_may_overlap_host_routes_and_records_mode_and_parent(driver, mode):
     lan = {"subnets": ("192.168.0.0/24",), "gateways": ("192.168.0.254",), "ip_range": ("192.168.0.64/26",)}
     network = plan(driver=driver, **lan)
     assert network.options == {"mode": mode}, "without --parent each host finds its own"
@@ -281,7 +279,7 @@ def test_a_network_that_is_the_lan_may_have_the_subnet_that_hosts_route_and_says
     [("bridge", "host_access", "to a bridge network: the host can already reach the network's endpoints"),
      ("ipvlan", "broadcast", "to an ipvlan network: the LAN determines which broadcasts are delivered")],
 )  # fmt: skip
-def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driver, flag, words):
+def test_flag_unsupported_by_the_driver_is_refused_with_the_reason(driver, flag, words):
     with pytest.raises(BadRequest, match=words):
         plan(driver=driver, subnets=("192.168.0.0/24",), **{flag: True})
 
@@ -298,11 +296,11 @@ def test_host_access_on_ipvlan_sets_an_option_that_keeps_earlier_versions_off_th
      ("eth0.1", ("eth0", 1)), ("eth0.0", None), ("eth0.4095", None), ("eth0.x", None), (".7", None),
      ("eth0.10x", None), ("eth0.10000", None)],
 )  # fmt: skip
-def test_a_parent_with_a_number_behind_a_dot_is_a_vlan_sub_interface(name, read):
+def test_parent_name_with_a_numeric_suffix_is_a_vlan_subinterface(name, read):
     assert vlan_of(name) == read
 
 
-def test_what_containers_are_allowed_to_send_is_checked_and_said_to_all_where_it_must_be():
+def test_allow_option_is_validated_and_router_advertisements_enable_overlay_broadcast():
     assert not plan(options={"allow": "forwarding,dhcp-server"}).broadcast
     assert plan(options={"allow": "router-advertisements"}).broadcast
     assert plan(options={"allow": "forwarding, router-advertisements"}).broadcast
@@ -313,7 +311,7 @@ def test_what_containers_are_allowed_to_send_is_checked_and_said_to_all_where_it
         plan(options={"allow": "forwarding"}, **LAN)
 
 
-def test_public_addresses_may_be_a_part_of_what_a_hosts_lan_has():
+def test_routed_subnet_may_be_part_of_a_hosts_lan():
     part, public = ("192.168.0.64/26",), {"routed": "ipv4"}
     with pytest.raises(Conflict, match="of host1"):
         plan(subnets=part)
@@ -328,7 +326,7 @@ def test_public_addresses_may_be_a_part_of_what_a_hosts_lan_has():
         plan(options=public, **LAN)
 
 
-def test_lans_behind_different_parents_may_have_one_subnet_and_no_other_networks_may():
+def test_only_lan_networks_on_different_parent_interfaces_may_share_a_subnet():
     same = {"driver": "ipvlan", "subnets": ("10.44.0.0/24",)}
     assert plan(networks=[YARD], parent="eth8", **same).subnets == YARD.body.subnets
     shared = {**same, "driver": "macvlan", "parent": "eth8", "host_access": True}
@@ -343,7 +341,7 @@ def test_lans_behind_different_parents_may_have_one_subnet_and_no_other_networks
         plan(networks=[YARD, BLUE], driver="macvlan", parent="eth8", subnets=("172.20.0.0/24",))
 
 
-def test_a_removed_lan_leaves_its_subnet_to_others():
+def test_subnet_of_a_removed_lan_network_can_be_reused():
     there = claims([YARD])
     taken = there.prefixes("eth7")
     assert find_overlap(ipaddress.ip_network("10.44.0.0/24"), taken)
@@ -373,7 +371,7 @@ def accepted(**request):
         ("encrypted", ("yes",), "overlay"),
     ],
 )
-def test_each_option_has_its_values_and_its_drivers(key, values, drivers):
+def test_each_option_accepts_only_its_own_values_and_drivers(key, values, drivers):
     for value in values:
         assert [
             each for each in KIND_OF_DRIVER if accepted(driver=each, options={key: value})
@@ -381,7 +379,7 @@ def test_each_option_has_its_values_and_its_drivers(key, values, drivers):
     assert not accepted(driver=drivers.split()[0], options={key: "maybe"})
 
 
-def test_only_a_bridge_network_is_kept_from_other_hosts():
+def test_only_bridge_networks_are_host_local():
     assert [driver for driver, kind in KIND_OF_DRIVER.items() if kind != Kind.NETWORK] == ["bridge"]
 
 
@@ -393,29 +391,29 @@ def test_only_a_bridge_network_is_kept_from_other_hosts():
         ({"driver": "macvlan", "host_access": True}, [None, "bridge", "vepa"]),
     ],
 )
-def test_each_driver_has_its_modes_and_host_access_needs_one_that_lets_frames_back(request_, modes):
+def test_mode_must_suit_the_driver_and_the_host_access_flag(request_, modes):
     every = [None, "bridge", "private", "vepa", "passthru", "l2", "l3", "l3s"]
     assert [mode for mode in every if accepted(mode=mode, **request_)] == modes
 
 
-def test_a_parent_has_a_name_that_the_kernel_allows():
+def test_parent_must_be_a_valid_kernel_interface_name():
     names = ["", ".", "..", "a b", "a:1", "a%d", "a", "a" * 15]
     assert [name for name in names if accepted(driver="macvlan", parent=name)] == ["a", "a" * 15]
 
 
-def test_labels_may_be_as_many_and_as_long_as_the_limits_say_in_bytes():
+def test_labels_are_accepted_up_to_the_count_and_byte_limits():
     assert accepted(labels={"k" * 255: "v" * 1024, **{str(n): "" for n in range(63)}})
     full = dict.fromkeys("abcdefghijklmnop", "v" * 1023)
     assert accepted(labels=full)
     assert not accepted(labels=full | {"a": "é" * 512})
 
 
-def test_options_decide_on_mtu_and_broadcast():
+def test_encryption_lowers_the_mtu_and_a_virtual_ip_enables_broadcast():
     network = plan(subnets=("10.45.0.0/24",), options={"encrypted": "", "vip": "10.45.0.9"})
     assert (network.mtu, network.broadcast) == (1258, True)
 
 
-def test_a_bridges_default_keeps_clear_of_other_hosts_routes_in_both_families():
+def test_default_bridge_subnets_avoid_remote_routes_in_both_families():
     hosts = {B: HostFacts("host2", bytes(4), 4789, 1500, routes=("10.0.1.0/24", "fd00:0:0:1::/64"))}
     network = plan(
         driver="bridge", ipv6=True, hosts=hosts, pools=PoolSettings(v4=("10.0.0.0/23",), v6=("fd00::/63",))
@@ -423,11 +421,11 @@ def test_a_bridges_default_keeps_clear_of_other_hosts_routes_in_both_families():
     assert [subnet.cidr for subnet in network.subnets] == ["10.0.0.0/24", "fd00::/64"]
 
 
-def test_a_request_is_written_without_what_was_left_open():
+def test_encoded_network_request_omits_unset_fields():
     assert msgspec.json.encode(NetworkRequest("x", mtu=1400)) == b'{"name":"x","mtu":1400}'
 
 
-def test_ipv6_is_added_only_where_its_packets_fit():
+def test_adding_an_ipv6_subnet_requires_an_mtu_of_1280():
     both = [ipaddress.ip_network(cidr) for cidr in ("10.45.0.0/24", "fd00::/64")]
     for mtu, prefixes in ((0, both), (1280, both), (1279, both[:1])):
         check_addable(msgspec.structs.replace(BLUE.body, mtu=mtu), prefixes, claims([]), HOSTS, A)
@@ -444,7 +442,7 @@ def test_another_lans_subnet_may_be_added_unless_either_has_host_access():
             check_addable(msgspec.structs.replace(other, host_access=mine), same, there, HOSTS, A)
 
 
-def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_subnet_from_all():
+def test_network_with_an_unknown_driver_claims_its_subnet_but_not_its_parent():
     later = [msgspec.structs.replace(YARD, body=msgspec.structs.replace(YARD.body, driver="macvtap"))]
     assert accepted(networks=later, driver="ipvlan", parent="eth7")
     with pytest.raises(Conflict, match="is used in macvlan mode bridge"):
@@ -473,10 +471,10 @@ def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_sub
         ),
     ],
 )
-def test_a_peers_network_that_cannot_be_used_says_why(changed, why):
+def test_unusable_network_from_a_peer_is_reported_with_the_reason(changed, why):
     assert why_unusable(ID, msgspec.structs.replace(BLUE.body, **changed)) == why
 
 
-def test_passthru_and_ipvlan_have_the_parents_mac_and_of_these_two_modes_have_no_arp():
+def test_lan_modes_are_classified_by_shared_mac_and_layer_3_routing():
     assert {*MODES["macvlan"], *MODES["ipvlan"]} - {*OWN_MAC_MODES} == {"passthru", "l2", "l3", "l3s"}
     assert {*ROUTED_MODES} == {"l3", "l3s"}

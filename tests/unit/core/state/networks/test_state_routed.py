@@ -9,7 +9,7 @@ from meshd.model import HostFacts
 V4, V6 = "10.1.0.0/24", "2001:db8:77::/64"
 
 
-def test_families_are_read_in_any_order():
+def test_routed_option_accepts_address_families_in_any_order():
     assert parse("ipv6") == {16}
     assert parse("ipv6 , ipv4") == {4, 16}
     assert families({"routed": "ipv4"}) == {4}
@@ -17,7 +17,7 @@ def test_families_are_read_in_any_order():
 
 
 @pytest.mark.parametrize("text", ["", "yes", "ipv6,", "ipv6;ipv4"])
-def test_what_is_no_family_is_refused(text):
+def test_routed_option_refuses_an_unknown_address_family(text):
     with pytest.raises(BadRequest) as refused:
         parse(text)
     assert refused.value.hint == "use ipv6, ipv4 or ipv4,ipv6"
@@ -32,18 +32,18 @@ def test_what_is_no_family_is_refused(text):
         ("ipv6", (V6,), True, "omit one of the two options"),
     ],
 )
-def test_what_nobody_could_answer_is_refused(asked, subnets, internal, words):
+def test_routed_option_is_refused_without_a_subnet_or_on_an_internal_network(asked, subnets, internal, words):
     with pytest.raises(BadRequest) as refused:
         check({"routed": asked}, subnets, internal=internal)
     assert words in refused.value.hint
 
 
-def test_what_has_a_subnet_is_taken():
+def test_routed_option_is_accepted_with_a_subnet_of_its_family():
     check({"routed": "ipv6"}, (V4, V6), internal=False)
     check({}, (), internal=True)
 
 
-def test_a_part_of_what_the_hosts_lan_has_may_be_the_containers():
+def test_overlap_check_ignores_host_routes_that_enclose_a_routed_subnet():
     routes = ("2001:db8::/32", V6, "10.0.0.0/8", "0.0.0.0/0", "rubbish")
     host = HostFacts("host1", bytes(4), 4789, 1500, routes=routes)
     subnets = [ipaddress.ip_network(cidr) for cidr in (V4, V6)]
@@ -52,6 +52,6 @@ def test_a_part_of_what_the_hosts_lan_has_may_be_the_containers():
     assert part_of_a_lan(host, subnets, frozenset({4, 16})).routes == (V6, "rubbish")
 
 
-def test_a_route_elsewhere_stays_and_one_with_host_bits_is_read():
+def test_overlap_check_keeps_unrelated_routes_and_parses_routes_with_host_bits():
     host = HostFacts("host1", bytes(4), 4789, 1500, routes=("10.2.0.0/16", "10.1.0.5/16"))
     assert part_of_a_lan(host, [ipaddress.ip_network(V4)], frozenset({4})).routes == ("10.2.0.0/16",)

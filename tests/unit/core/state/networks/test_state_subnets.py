@@ -71,13 +71,13 @@ ELSEWHERE = "choose another subnet, or omit --subnet"
         ("::/0", "subnet ::/0 cannot be used: ::/8 is loopback and IPv4-mapped addresses (RFC 4291)", ELSEWHERE),
     ],
 )  # fmt: skip
-def test_a_subnet_that_cannot_be_used_is_refused_showing_what_is_right(subnet, line, hint):
+def test_invalid_subnet_is_refused_with_a_correction_hint(subnet, line, hint):
     with pytest.raises(BadRequest) as caught:
         parse_subnets([subnet])
     assert (caught.value.what, caught.value.hint) == (line, hint)
 
 
-def test_several_subnets_follow_each_other_and_those_of_a_number_go_together():
+def test_ipv4_and_ipv6_subnets_are_paired_in_the_given_order():
     network = plan("10.1.0.0/26", "fd00::/64", "10.2.0.0/24", "fd01::/120", gateways=("10.2.0.9",))
     assert [(s.cidr, s.gateway, s.start) for s in network.subnets] == [
         ("10.1.0.0/26", "10.1.0.1", 0),
@@ -87,7 +87,7 @@ def test_several_subnets_follow_each_other_and_those_of_a_number_go_together():
     ]
 
 
-def test_the_last_v6_subnet_goes_with_all_v4_subnets_that_are_left():
+def test_last_ipv6_subnet_pairs_with_all_remaining_ipv4_subnets():
     network = plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64")
     layout = Layout.build(ID, network)
     assert [texts(space, space.start + 5) for space in layout.spaces] == [
@@ -114,7 +114,7 @@ def test_the_last_v6_subnet_goes_with_all_v4_subnets_that_are_left():
         (tuple(f"10.{n}.0.0/24" for n in range(17)), "17 subnets were given; a network has at most 16"),
     ],
 )
-def test_several_subnets_that_do_not_go_together_are_refused(subnets, line):
+def test_overlapping_or_incompatible_subnets_are_refused(subnets, line):
     with pytest.raises(BadRequest) as caught:
         plan(*subnets)
     assert caught.value.what == line
@@ -129,17 +129,17 @@ def test_the_v4_subnet_comes_first_and_the_gateway_is_the_first_address():
     ]
 
 
-def test_the_default_gateway_is_the_first_that_is_not_excluded():
+def test_default_gateway_is_the_first_address_not_excluded():
     assert plan("10.1.0.0/24", exclude=("10.1.0.1", "10.1.0.2")).subnets[0].gateway == "10.1.0.3"
 
 
-def test_a_30_and_an_8_work():
+def test_ipv4_prefix_lengths_8_and_30_are_accepted():
     small = Layout.build(ID, plan("10.1.0.0/30")).spaces[0]
     assert small.usable(0, 4) == 1
     assert Layout.build(ID, plan("10.0.0.0/8")).end == 2**24
 
 
-def test_what_was_given_is_kept_in_canonical_form_without_repeats():
+def test_addresses_are_stored_in_canonical_form_without_duplicates():
     network = plan(
         "10.1.0.0/24",
         "fd00::/64",
@@ -202,13 +202,13 @@ NET30 = "10.1.0.0/30"
         (("10.1.0.0/16", "fd00::/120"), {}, "subnet fd00::/120 has fewer addresses than 10.1.0.0/16"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_the_subnets_is_refused(subnets, wanted, line):
+def test_invalid_gateway_exclusion_or_ip_range_is_refused(subnets, wanted, line):
     with pytest.raises(BadRequest) as caught:
         plan(*subnets, **wanted)
     assert caught.value.what == line
 
 
-def test_an_overlap_names_whom_it_overlaps():
+def test_subnet_overlap_error_names_the_conflicting_route():
     taken = [Prefixes([UsedPrefix(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
     check_free(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
     with pytest.raises(Conflict) as caught:
@@ -226,7 +226,7 @@ def test_an_overlap_names_whom_it_overlaps():
         (("fd00::/64",), ("fd00:0:0:0:ff00::/72",), ("fd00::ff00:0:0:1",)),
     ],
 )
-def test_an_ip_range_is_any_part_of_a_subnet(subnets, ip_range, first):
+def test_ip_range_may_lie_anywhere_in_its_subnet(subnets, ip_range, first):
     network = plan(*subnets, ip_range=ip_range)
     assert why_unusable(ID, network) == ""
     assert user_options(network) == {}
@@ -235,11 +235,11 @@ def test_an_ip_range_is_any_part_of_a_subnet(subnets, ip_range, first):
     assert tuple(str(ipaddress.ip_address(ip)) for ip in space.ips(chosen)) == first
 
 
-def test_a_range_that_index_and_address_reach_alike_changes_nothing_for_earlier_versions():
+def test_ipv6_range_near_the_subnet_start_needs_no_compatibility_option():
     assert plan("10.1.0.0/24", "fd00::/64", ip_range=("fd00::80/121",)).options == {}
 
 
-def test_no_automatic_address_looks_like_a_networks():
+def test_address_ending_in_zero_is_allocated_only_on_request():
     (space,) = Layout.build(ID, plan("10.1.0.0/22")).spaces
     book, usage, found = all_of(space), Usage(), set()
     for number in range(space.usable(*space.auto)):
@@ -253,7 +253,7 @@ def test_no_automatic_address_looks_like_a_networks():
     assert choose(space, book, usage, HOST, 0.0, want=256) == 256, "who asks for one gets it"
 
 
-def test_what_is_just_within_the_limits_is_taken():
+def test_subnets_exclusions_and_ranges_exactly_at_the_limits_are_accepted():
     assert len(parse_subnets([f"10.{n}.0.0/24" for n in range(16)])) == 16
     exclude = tuple(f"fd00::{n:x}" for n in range(1, 257))
     assert plan("fd00::/64", exclude=exclude).subnets[0].gateway == "fd00::101"
@@ -278,7 +278,7 @@ def test_the_last_address_of_an_ipv6_subnet_may_be_its_gateway():
         (("fd00::/64", "fd01::/120"), "10.2.0.0/24 and 10.3.0.0/24", 119),
     ],
 )
-def test_an_ipv6_subnet_that_is_too_small_is_told_what_it_must_hold(six, short, length):
+def test_too_small_ipv6_subnet_is_refused_with_the_required_prefix_length(six, short, length):
     with pytest.raises(BadRequest, match=f"has fewer addresses than {short}$") as caught:
         plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", *six)
     assert caught.value.hint == f"use a /{length} or a larger one, such as a /64"

@@ -18,7 +18,7 @@ def plan(vip, *subnets, **wanted):
     return lay_out(ID, network, parse_subnets(subnets), **wanted)
 
 
-def test_addresses_and_prefixes_of_both_families_may_be_named():
+def test_vip_option_reserves_addresses_and_prefixes_of_both_families():
     network = plan("10.1.0.9 , 10.1.0.240/30,fd00::99", "10.1.0.0/24", "fd00::/64")
     named = [str(ipaddress.ip_address(ip)) for ip in packed(network)]
     assert named == ["10.1.0.9", "10.1.0.240", "10.1.0.241", "10.1.0.242", "10.1.0.243", "fd00::99"]
@@ -43,17 +43,17 @@ def test_addresses_and_prefixes_of_both_families_may_be_named():
         ("10.1.0.0", "virtual address 10.1.0.0 is the network address of subnet 10.1.0.0/24"),
     ],
 )
-def test_what_cannot_be_a_virtual_address_is_refused(vip, line):
+def test_invalid_virtual_ip_is_refused_with_the_reason(vip, line):
     with pytest.raises(BadRequest) as caught:
         plan(vip, "10.1.0.0/24")
     assert caught.value.what == line
 
 
-def test_the_default_gateway_is_not_one_of_them():
+def test_first_address_may_be_a_virtual_ip_if_the_gateway_is_elsewhere():
     assert plan("10.1.0.1", "10.1.0.0/24", gateways=("10.1.0.254",)).subnets[0].gateway == "10.1.0.254"
 
 
-def test_a_record_that_cannot_be_read_names_none():
+def test_malformed_or_missing_vip_option_yields_no_virtual_ips():
     assert (
         packed(Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), options={"vip": "rubbish"}))
         == ()
@@ -62,6 +62,6 @@ def test_a_record_that_cannot_be_read_names_none():
     assert len(parse("10.1.0.0/26")) == 64
 
 
-def test_the_last_address_of_an_ipv6_subnet_may_be_one_and_a_range_keeps_the_option():
+def test_last_ipv6_address_may_be_a_virtual_ip_alongside_an_ip_range():
     network = plan("fd00::ff:ffff", "fd00::/104", ip_range=("fd00::8:0/112",))
     assert network.options == {"vip": "fd00::ff:ffff", "range-first": "yes"}
