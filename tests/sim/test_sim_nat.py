@@ -25,7 +25,7 @@ def relays(world, one, other):
     return {world.reach(one, other).relay, world.reach(other, one).relay}
 
 
-def test_a_server_and_two_homes_with_the_same_addresses_find_all_paths_and_stay_quiet(seed):
+def test_two_nat_sites_with_equal_private_addresses_find_stable_paths(seed):
     world, (server,), (one, two), (far,) = build(seed)
     assert one.address == far.address
     assert [kinds(world, server, host) for host in (one, two, far)] == [{"nat"}] * 3
@@ -41,7 +41,7 @@ def test_a_server_and_two_homes_with_the_same_addresses_find_all_paths_and_stay_
     assert not world.happened(RouteChanged, since=began + 1)
 
 
-def test_plain_vxlan_is_used_only_within_a_home(seed):
+def test_nat_hosts_use_plain_vxlan_only_within_their_lan(seed):
     world, (server,), (one, two), (far,) = build(seed)
     indirect = {host: host.node.routes.topology.indirect for host in world.hosts}
     assert indirect[server] == {one.id, two.id, far.id}
@@ -49,7 +49,7 @@ def test_plain_vxlan_is_used_only_within_a_home(seed):
     assert indirect[far] == {server.id, one.id, two.id}
 
 
-def test_only_a_host_that_is_needed_relays(seed):
+def test_host_becomes_a_relay_only_when_one_is_needed(seed):
     world, (server,), *_ = build(seed)
     assert {host.node.routes.topology.relays for host in world.hosts} == {frozenset({server.id})}
     world, *_ = build(seed, homes=(2,))
@@ -58,7 +58,7 @@ def test_only_a_host_that_is_needed_relays(seed):
 
 
 @pytest.mark.long
-def test_mappings_stay_open_in_a_cluster_whose_probes_are_rare(seed):
+def test_nat_mappings_stay_open_in_a_large_cluster_with_rare_probes(seed):
     world, (*_, server), (one,) = build(seed, servers=size(35, soak=60), homes=(1,))
     began = world.now
     world.run(45)
@@ -66,7 +66,7 @@ def test_mappings_stay_open_in_a_cluster_whose_probes_are_rare(seed):
     assert not world.accused(since=began)
 
 
-def test_a_host_stays_hidden_while_its_only_server_has_forgotten_the_path(seed):
+def test_host_stays_marked_as_behind_nat_when_the_public_host_loses_its_path(seed):
     world, (server,), (one,) = build(seed, homes=(1,))
     world.crash(server)
     server.store.merge(Item(Kind.ROUTE, one.id, Version(1, 0, server.id), Route()))
@@ -78,7 +78,7 @@ def test_a_host_stays_hidden_while_its_only_server_has_forgotten_the_path(seed):
     assert all(event.facts.hidden for event in changes)
 
 
-def test_a_host_that_gets_a_public_address_is_no_longer_hidden(seed):
+def test_host_that_gets_a_public_address_is_reached_directly(seed):
     world, (server,), (one,) = build(seed, homes=(1,))
     del world.home_of[one]
     one.address = Address("10.9.9.9", 7947)
@@ -88,7 +88,7 @@ def test_a_host_that_gets_a_public_address_is_no_longer_hidden(seed):
     assert kinds(world, server, one) == {"direct"}
 
 
-def test_homes_stay_hidden_when_their_only_server_leaves_but_a_single_home_does_not(seed):
+def test_nat_flag_outlasts_the_last_public_host_only_with_several_sites(seed):
     for homes, hidden in (((2, 1), True), ((2,), False)):
         world, (server,), (one, two), *_ = build(seed, homes=homes)
         server.node.leave(world.now)
@@ -101,7 +101,7 @@ def test_homes_stay_hidden_when_their_only_server_leaves_but_a_single_home_does_
         assert [host.node.swim.members[host.id].facts.hidden for host in (one, two)] == [hidden, hidden]
 
 
-def test_a_relay_that_leaves_is_replaced_and_needs_no_tunnel_itself(seed):
+def test_departed_relay_is_replaced_and_drops_its_tunnel(seed):
     world, servers, (one,), (far,) = build(seed, servers=2, homes=(1, 1))
     (first,) = [host for host in servers if host.id == world.reach(one, far).relay]
     (second,) = {*servers} - {first}
@@ -141,7 +141,7 @@ def test_a_cut_link_needs_a_tunnel_only_at_its_ends_and_at_the_relay(seed):
     assert needed == relays(world, one, two)
 
 
-def test_a_private_address_that_has_never_answered_gets_no_plain_vxlan(seed):
+def test_unverified_private_address_gets_no_plain_vxlan(seed):
     world, (server, one) = build(seed, servers=2, homes=())
     two = world.add()
     world.cut(one, two)
@@ -151,7 +151,7 @@ def test_a_private_address_that_has_never_answered_gets_no_plain_vxlan(seed):
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_a_host_that_moves_to_another_home_no_longer_trusts_its_former_lan(seed, running):
+def test_host_moved_to_another_nat_site_sends_no_plain_vxlan_to_its_former_lan(seed, running):
     world, _, (one, two), (far,) = build(seed)
     world.power_off(two)
     world.run(0.1)
@@ -170,7 +170,7 @@ def test_a_host_that_moves_to_another_home_no_longer_trusts_its_former_lan(seed,
     assert kinds(world, one, far) == {"lan"}
 
 
-def test_the_private_address_of_a_host_that_has_left_stays_out(seed):
+def test_private_address_of_a_departed_nat_host_gets_no_plain_vxlan(seed):
     world, (server,), (one, _), (far,) = build(seed)
     one.node.leave(world.now)
     world._drain(one)
@@ -180,7 +180,7 @@ def test_the_private_address_of_a_host_that_has_left_stays_out(seed):
     assert all(one.id in host.node.routes.topology.indirect for host in (server, far))
 
 
-def test_a_server_sends_nothing_to_private_addresses_once_it_knows_the_paths(seed):
+def test_public_host_stops_sending_to_private_addresses_once_paths_are_known(seed):
     world, (server,), *_ = build(seed)
     called, deliver = set(), world._deliver
     world._deliver = lambda source, to: called.add((source, to.host)) or deliver(source, to)
@@ -188,7 +188,7 @@ def test_a_server_sends_nothing_to_private_addresses_once_it_knows_the_paths(see
     assert {host for source, host in called if source is server} == {"203.0.113.1", "203.0.113.2"}
 
 
-def test_relays_are_tried_until_one_reaches_both(seed):
+def test_relays_are_tried_until_one_reaches_both_hosts(seed):
     world, (one, two, *others) = build(seed, servers=7, homes=())
     *useless, useful = sorted(others, key=lambda host: host.id)
     world.without_wireguard |= {*useless}
@@ -197,7 +197,7 @@ def test_relays_are_tried_until_one_reaches_both(seed):
 
 
 @pytest.mark.long
-def test_a_search_that_cannot_succeed_stays_cheap_and_changes_no_path(seed):
+def test_futile_relay_search_causes_little_traffic_and_no_route_changes(seed):
     world, servers, *_ = build(seed, servers=5, homes=(1, 1))
 
     def cost():
@@ -216,7 +216,7 @@ def test_a_search_that_cannot_succeed_stays_cheap_and_changes_no_path(seed):
     assert not world.accused(since=began)
 
 
-def test_a_host_that_knows_of_nat_before_it_joins_is_never_taken_for_an_ordinary_one(seed):
+def test_host_that_detects_nat_before_joining_is_never_treated_as_directly_reachable(seed):
     world, (server, other) = build(seed, servers=2, homes=())
     one = world.add_at(world.home())
     world.run_until(lambda: one.node is not None, 1)
@@ -243,7 +243,7 @@ def test_a_relay_is_never_reached_through_a_relay(seed):
     assert relays(world, a, d) == {b""}
 
 
-def test_without_wireguard_a_cut_link_asks_for_no_relay(seed):
+def test_cut_link_is_not_relayed_without_wireguard(seed):
     world, (one, two, _) = build(seed, servers=3, homes=())
     one.node.set_tunnel(False, world.now)
     two.node.set_tunnel(False, world.now)
@@ -254,7 +254,7 @@ def test_without_wireguard_a_cut_link_asks_for_no_relay(seed):
 
 
 @pytest.mark.parametrize("silent", long_except(range(4), 0, 3))
-def test_a_silent_daemon_changes_no_path_and_neither_does_its_restart(seed, silent):
+def test_daemon_crash_and_restart_change_no_kernel_path(seed, silent):
     world, *_ = build(seed)
     world.run(LINGER_S + 1)
     before = dict(world.kernels)
@@ -270,7 +270,7 @@ def test_a_silent_daemon_changes_no_path_and_neither_does_its_restart(seed, sile
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("homes", [(), (1,)])
-def test_a_faster_copy_from_another_address_moves_nobody(seed, homes, restart):
+def test_datagrams_copied_from_another_address_do_not_change_a_peers_address(seed, homes, restart):
     """Somebody on the path copies all datagrams of one host, and even passes the challenges on to it."""
     world, (server, other), *home = build(seed, servers=2, homes=homes)
     victim = home[0][0] if homes else other
@@ -291,7 +291,7 @@ def test_a_faster_copy_from_another_address_moves_nobody(seed, homes, restart):
     assert server.node.counters["Response"] > 0
 
 
-def test_a_host_whose_source_port_alone_is_changed_keeps_its_plain_vxlan(seed):
+def test_source_port_translation_alone_keeps_plain_vxlan(seed):
     world, (server, other) = build(seed, servers=2, homes=())
     changed, deliver = Address(other.address.host, 4000), world._deliver
 
@@ -307,7 +307,7 @@ def test_a_host_whose_source_port_alone_is_changed_keeps_its_plain_vxlan(seed):
         assert not other.node.routes.topology.indirect
 
 
-def test_replayed_datagrams_do_not_move_a_silent_host(seed):
+def test_replayed_datagrams_do_not_change_an_offline_hosts_address(seed):
     world, (server,), (one,) = build(seed, homes=(1,))
     recorded = []
     world.tap = lambda source, _, datagram, __: recorded.append(datagram) if source is one else None
@@ -328,7 +328,7 @@ def test_replayed_datagrams_do_not_move_a_silent_host(seed):
 
 @pytest.mark.parametrize("incarnation", [2**45, INCARNATION_MAX - 1, INCARNATION_MAX])
 @pytest.mark.parametrize("as_suspicion", [False, True])
-def test_a_forged_record_cannot_pin_a_host_as_hidden(seed, incarnation, as_suspicion):
+def test_forged_record_cannot_permanently_mark_a_host_as_behind_nat(seed, incarnation, as_suspicion):
     world, (forger, victim, other) = build(seed, servers=3, homes=())
     facts = msgspec.structs.replace(victim.node.swim.members[victim.id].facts, hidden=True)
     for host in (victim, other):
@@ -343,7 +343,7 @@ def test_a_forged_record_cannot_pin_a_host_as_hidden(seed, incarnation, as_suspi
     world.run_until(lambda: other.node.swim.members[victim.id].facts.no_relay, 5)
 
 
-def test_a_released_host_is_neither_challenged_nor_used_as_a_relay(seed):
+def test_older_release_is_neither_challenged_nor_used_as_a_relay(seed):
     world = Internet(seed)
     _, old = world.add(), world.add()
     old.released = True
@@ -354,7 +354,7 @@ def test_a_released_host_is_neither_challenged_nor_used_as_a_relay(seed):
     assert world.converged()
 
 
-def test_an_idle_cluster_without_nat_sends_what_it_did_before(seed):
+def test_nat_support_adds_no_idle_traffic_to_a_cluster_without_nat(seed):
     def idle_bytes(world):
         for _ in range(6):
             world.add()
@@ -368,7 +368,7 @@ def test_an_idle_cluster_without_nat_sends_what_it_did_before(seed):
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_a_late_record_of_a_previous_run_does_not_lock_out_the_present_one(seed, answered):
+def test_stale_member_record_does_not_lock_out_a_restarted_hosts_session(seed, answered):
     """A host that was off may meet a restarted peer first, and then sync with a host that is behind too."""
     world, (server, _), (one,) = build(seed, servers=2, homes=(1,))
     world.power_off(one)

@@ -127,7 +127,7 @@ def recover(world, history):
         world.run(0.5)
 
 
-def test_every_pair_finds_its_best_path_after_each_event_and_the_cluster_ends_quiet(seed):
+def test_all_host_pairs_find_their_best_path_after_random_faults(seed):
     # Every nine seeds cover all numbers of servers and homes. Seed 1 has two servers and three homes.
     servers, homes = 1 + seed % 3, Random(seed).choices([1, 2, 3], k=3 - seed // 3 % 3)
     world, *_ = build(seed, servers, homes)

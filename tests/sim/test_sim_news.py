@@ -13,7 +13,7 @@ def everywhere(world, item):
     )
 
 
-def test_news_reaches_all_within_a_few_round_trips():
+def test_update_reaches_all_hosts_within_a_few_round_trips():
     world = cluster(1, size(16, soak=60))
     worst = 0.0
     for n in range(20):
@@ -25,7 +25,7 @@ def test_news_reaches_all_within_a_few_round_trips():
     assert worst < 10 * 2 * world.latency_s
 
 
-def test_whatever_loss_swallowed_is_healed_by_digests(seed):
+def test_anti_entropy_repairs_updates_lost_to_packet_loss(seed):
     world = cluster(seed, size(10, soak=20), loss=0.3)
     for step in range(40):
         world.write(world.hosts[step % len(world.hosts)], f"-{step}")
@@ -34,7 +34,7 @@ def test_whatever_loss_swallowed_is_healed_by_digests(seed):
     print(f"\nseed {seed}: equal {took:.2f} s after the last write, at 30 % loss")
 
 
-def test_a_host_cut_off_while_others_write_catches_up(seed):
+def test_partitioned_host_catches_up_on_missed_updates(seed):
     world = cluster(seed, 10, loss=0.05)
     away = world.hosts[7]
     world.split(world.hosts[:7] + world.hosts[8:])
@@ -49,7 +49,7 @@ def test_a_host_cut_off_while_others_write_catches_up(seed):
     assert world.hosts[0].store.get(Kind.HOST, away.id).body.name == f"host7-{steps - 1}"
 
 
-def test_an_item_that_no_datagram_carries_reaches_everybody_by_stream():
+def test_record_larger_than_a_datagram_reaches_all_hosts_over_tcp():
     count = size(16, soak=30)
     world = cluster(2, count, loss=0.05)
     fetched = world.carried["fetches"]
@@ -63,7 +63,7 @@ def test_an_item_that_no_datagram_carries_reaches_everybody_by_stream():
 
 
 @pytest.mark.long
-def test_an_idle_cluster_is_quiet_and_its_cost_a_host_does_not_grow(seed):
+def test_idle_traffic_per_host_does_not_grow_with_the_cluster(seed):
     rates, many = [], size(25, soak=40)
     for count in (10, many):
         world = cluster(seed, count)

@@ -36,7 +36,7 @@ def detection_s(world, within_s):
     return world.run_until(lambda: world.all_see(world.hosts[-1], "failed"), within_s)
 
 
-def test_false_suspicions_die_out_and_detection_is_as_fast_as_before(seed):
+def test_false_suspicions_under_cpu_overload_subside_and_detection_speed_recovers(seed):
     world = overloaded(seed, BURSTS)
     assert claims(world, MemberSuspect) <= 9  # about 18 without the slowdown
     # Until the slowdown has built up, a burst can stall a host for longer than a suspicion lasts.
@@ -48,14 +48,14 @@ def test_false_suspicions_die_out_and_detection_is_as_fast_as_before(seed):
     detection_s(world, within_s=7)
 
 
-def test_an_overloaded_cluster_still_finds_a_failure(seed):
+def test_overloaded_cluster_still_detects_a_failed_host(seed):
     world = overloaded(seed, 2)
     assert max(slowdowns(world)) > 1
     detection_s(world, within_s=60)
 
 
 @pytest.mark.parametrize("fault", ["loss", "partition", "one slow host"])
-def test_other_faults_do_not_slow_the_cluster_down(seed, fault):
+def test_faults_other_than_cluster_overload_do_not_slow_failure_detection(seed, fault):
     world = preloaded(seed, 12, loss=0.2 if fault == "loss" else 0)
     for second in range(40):
         if fault == "partition":

@@ -29,7 +29,7 @@ def failures_within(world, *sides):
 
 @pytest.mark.parametrize("share", [0.1, 0.5])
 @pytest.mark.parametrize("count", [20, pytest.param(100, marks=pytest.mark.long)])
-def test_a_returning_group_gets_no_healthy_host_declared_failed(seed, count, share):
+def test_healed_partition_causes_no_false_failures(seed, count, share):
     world = settled(seed, count)
     group, rest = world.hosts[: int(share * count)], world.hosts[int(share * count) :]
     world.split(group, rest)
@@ -39,7 +39,7 @@ def test_a_returning_group_gets_no_healthy_host_declared_failed(seed, count, sha
     assert not failures_within(world, group, rest), f"seed {seed}"
 
 
-def test_an_uplink_that_flaps_while_packets_are_lost_gets_no_healthy_host_declared_failed(seed):
+def test_flapping_lossy_uplink_causes_no_false_failures(seed):
     world = settled(seed, size(10, soak=30), loss=0.02)
     group, rest = world.hosts[:3], world.hosts[3:]
     for _ in range(size(3, soak=10)):
@@ -62,7 +62,7 @@ def test_a_suspicion_that_outlasts_its_partition_is_refuted(seed):
     assert not any(member.suspicion for member in loner.node.swim.members.values()), f"seed {seed}"
 
 
-def test_a_host_that_cannot_reach_the_accused_asks_through_its_peers(seed):
+def test_failure_claim_about_an_unreachable_peer_is_refuted_through_other_hosts(seed):
     world = settled(seed, 6)
     listener, accused, source = world.hosts[:3]
     world.block(listener, accused)
@@ -75,7 +75,7 @@ def test_a_host_that_cannot_reach_the_accused_asks_through_its_peers(seed):
     assert world.converged()
 
 
-def test_a_true_verdict_from_a_returning_group_is_accepted(seed):
+def test_real_failures_during_a_partition_are_accepted_after_it_heals(seed):
     world = settled(seed, 8)
     group, rest = world.hosts[:4], world.hosts[4:]
     world.split(group, rest)
@@ -87,7 +87,7 @@ def test_a_true_verdict_from_a_returning_group_is_accepted(seed):
     assert world.all_see(rest[0], "failed")
 
 
-def test_all_hosts_accept_the_verdict_on_a_crashed_host_as_it_arrives(seed):
+def test_all_hosts_mark_a_crashed_host_failed_almost_simultaneously(seed):
     world = settled(seed, size(12, soak=100))
     world.crash(world.hosts[1])
     world.run_until(lambda: world.all_see(world.hosts[1], "failed"), 12)
@@ -95,7 +95,7 @@ def test_all_hosts_accept_the_verdict_on_a_crashed_host_as_it_arrives(seed):
     assert max(times) - min(times) < 20 * world.latency_s, f"seed {seed}"
 
 
-def test_a_starting_host_believes_that_a_peer_failed_while_it_was_off(seed):
+def test_starting_host_accepts_a_missed_peer_failure_without_suspicion(seed):
     world = settled(seed, 6)
     late, dead = world.hosts[1:3]
     world.crash(late)

@@ -29,7 +29,7 @@ def put_back(world, host, kept):
 
 
 @pytest.mark.parametrize("count", long_except([2, 3, size(5, soak=8)], 3))
-def test_a_host_put_back_to_a_snapshot_takes_a_new_session_and_is_heard_again(seed, count):
+def test_host_restored_from_a_vm_snapshot_rejoins_with_a_new_session(seed, count):
     world = cluster(seed, count)
     host = world.hosts[-1]
     kept, session = snapshot(host), host.node.sealer.session
@@ -51,7 +51,7 @@ def test_a_host_put_back_to_a_snapshot_takes_a_new_session_and_is_heard_again(se
 
 
 @pytest.mark.parametrize("count", long_except([2, 3, size(5, soak=8)], 3))
-def test_a_host_whose_datagrams_the_network_drops_takes_one_new_session_in_vain(seed, count):
+def test_host_with_blocked_udp_renews_its_session_only_once(seed, count):
     world = cluster(seed, count)
     host, began = world.hosts[0], world.now
     for other in world.hosts[1:]:
@@ -67,7 +67,7 @@ def test_a_host_whose_datagrams_the_network_drops_takes_one_new_session_in_vain(
     assert world.converged()
 
 
-def test_a_copy_of_a_disk_gives_way_to_the_host_that_runs(seed):
+def test_clone_booted_from_a_disk_copy_yields_to_the_original_host(seed):
     world = cluster(seed, 5)
     first = world.hosts[2]
     disk = Store(b"cluster secret")
@@ -89,7 +89,7 @@ def test_a_copy_of_a_disk_gives_way_to_the_host_that_runs(seed):
     assert world.all_alive()
 
 
-def test_a_copy_of_a_running_machine_gives_way_once_it_has_an_address_of_its_own(seed):
+def test_clone_of_a_running_vm_yields_once_its_address_changes(seed):
     world = cluster(seed, 5)
     first = world.hosts[2]
     kept = snapshot(first)

@@ -18,12 +18,12 @@ SOAK = os.environ.get("MESHD_SOAK") == "1"
 STEPS = 40
 
 
-def test_the_guarantees_hold_in_a_random_history(seed):
+def test_expelled_host_stays_locked_out_under_random_faults(seed):
     Theft(seed).run(2 * STEPS if SOAK and seed % 4 < 2 else STEPS)
 
 
 @pytest.mark.long
-def test_the_guarantees_hold_in_a_second_history():
+def test_expelled_host_stays_locked_out_with_a_second_random_seed():
     Theft(2).run(STEPS)
 
 
@@ -58,7 +58,7 @@ WITHOUT = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", WITHOUT)
-def test_the_histories_find_a_rule_that_is_missing(rule, monkeypatch):
+def test_random_fault_simulation_detects_each_disabled_expulsion_rule(rule, monkeypatch):
     *patch, guarantee = WITHOUT[rule]
     monkeypatch.setattr(*patch)
     for seed in range(60):

@@ -62,7 +62,7 @@ def heal(world):
     return honest
 
 
-def test_a_members_update_survives_without_the_thiefs_update_below_it(world):
+def test_expelled_hosts_network_edit_is_reverted_but_a_members_later_edit_survives(world):
     _, thief, unaware, _ = world.hosts
     update(world, thief, labels={"before": "1", "thief": "yes"}, host_access=True)
     update(world, unaware, labels={"before": "1", "thief": "yes", "tier": "web"}, broadcast=True)
@@ -72,7 +72,7 @@ def test_a_members_update_survives_without_the_thiefs_update_below_it(world):
         assert (body.host_access, body.broadcast) == (False, True)
 
 
-def test_the_policy_that_a_host_wrote_before_its_expulsion_stands_and_its_later_changes_do_not():
+def test_expulsion_keeps_the_hosts_earlier_policy_and_reverts_its_later_changes():
     world = cluster(1, 4)
     thief = world.hosts[1]
     entries = Isolation(BLUE, "*"), Rule(BLUE, "web", "db"), Rule(BLUE, "old", "db"), Rule(BLUE, "*", "db")
@@ -94,7 +94,7 @@ def test_the_policy_that_a_host_wrote_before_its_expulsion_stands_and_its_later_
         assert [item.id for item in host.store.live(Kind.RULE)] == [kept.id]
 
 
-def test_an_unsigned_rule_from_a_peer_is_refused():
+def test_unsigned_policy_rule_from_a_peer_is_refused():
     world = cluster(1, 2)
     first, second = world.hosts
     rule = records.entry_record(Rule(BLUE, "*", "db"), None, first.id, local=False)
@@ -104,7 +104,7 @@ def test_an_unsigned_rule_from_a_peer_is_refused():
     assert second.store.get(Kind.RULE, rule.id) is None
 
 
-def test_only_a_members_own_decision_to_add_a_subnet_survives(world):
+def test_only_subnets_added_by_a_remaining_member_survive_an_expulsion(world):
     _, thief, unaware, _ = world.hosts
     grants = [grant_item(Grant(BLUE, n, 1, BLUE, BLUE, BLUE, opens=(Subnet("", ""),))) for n in range(3)]
     world.put(thief, grants[0])
@@ -115,7 +115,7 @@ def test_only_a_members_own_decision_to_add_a_subnet_survives(world):
         assert [item.id for item in host.store.all(Kind.GRANT)] == [grants[2].id]
 
 
-def test_a_host_that_was_off_while_the_thief_forgot_it_is_failed_again_and_not_left(world):
+def test_offline_host_forgotten_by_an_expelled_host_is_restored_as_failed(world):
     _, thief, _, off = world.hosts
     world.crash(off)
     forget(world, thief, off)
@@ -125,7 +125,7 @@ def test_a_host_that_was_off_while_the_thief_forgot_it_is_failed_again_and_not_l
 
 
 @pytest.mark.long
-def test_a_host_does_not_stop_though_the_thief_has_forgotten_the_only_witness_before_a_restart(world):
+def test_restarted_host_survives_an_expelled_host_forgetting_it_and_the_expeller(world):
     first, thief, *victims = world.hosts
     forget(world, thief, first)
     for victim in victims:
@@ -141,7 +141,7 @@ def test_a_host_does_not_stop_though_the_thief_has_forgotten_the_only_witness_be
 
 
 @pytest.mark.parametrize("another_was_forgotten", [False, True])
-def test_a_forgotten_host_stops_unless_another_forgotten_host_may_know_better(another_was_forgotten):
+def test_forgotten_host_stops_unless_another_forgotten_host_could_dispute_its_removal(another_was_forgotten):
     world = cluster(1, 3)
     first, other, later = world.hosts
     if another_was_forgotten:
@@ -157,7 +157,7 @@ def test_a_forgotten_host_stops_unless_another_forgotten_host_may_know_better(an
 
 
 @pytest.mark.long
-def test_a_host_does_not_stop_though_it_has_never_heard_of_the_expelling_host_and_cannot_learn_of_it():
+def test_host_forgotten_by_an_expelled_host_survives_without_knowing_the_expeller():
     world = cluster(1, 3)
     unaware, thief, victim = world.hosts
     world.crash(victim)
@@ -178,7 +178,7 @@ def test_a_host_does_not_stop_though_it_has_never_heard_of_the_expelling_host_an
 
 
 @pytest.mark.parametrize("expeller_too", [False, True])
-def test_a_thiefs_forget_leads_to_no_duplicate_address(expeller_too):
+def test_forget_command_from_an_expelled_host_causes_no_duplicate_address(expeller_too):
     """If the thief also forgets the only other host that knows better, the blocks are taken but used last."""
     world = cluster(1, 4)
     expeller, thief, heir, victim = world.hosts
@@ -201,7 +201,7 @@ def test_a_thiefs_forget_leads_to_no_duplicate_address(expeller_too):
     assert addresses.book(heir).owned(NET, victim.id)
 
 
-def test_an_expelled_host_is_told_so_without_the_signature_that_would_prove_a_ring_key():
+def test_expulsion_notice_omits_the_signature_that_would_authorise_a_ring_key():
     world = cluster(1, 3)
     first, thief, _ = world.hosts
     world.expel(first, thief.id)
@@ -216,7 +216,7 @@ def test_an_expelled_host_is_told_so_without_the_signature_that_would_prove_a_ri
     )
 
 
-def test_a_key_that_a_thief_makes_with_a_leaked_signature_is_replaced(world):
+def test_ring_key_forged_with_a_leaked_signature_is_replaced(world):
     first, thief, unaware, _ = world.hosts
     body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion_text(CLUSTER, thief.id, 1)))
     forged = SimpleNamespace(expelled={thief.id: body}, without=b"", stamp=b"")
@@ -235,14 +235,14 @@ def test_a_key_that_a_thief_makes_with_a_leaked_signature_is_replaced(world):
     assert {key for host in honest for key in host.ring.keys}.isdisjoint(thief.ring.keys)
 
 
-def test_a_host_that_has_changed_its_operator_meanwhile_accepts_the_expulsion_that_it_missed(world):
+def test_host_accepts_a_missed_expulsion_signed_by_its_former_operator_key(world):
     unaware = world.hosts[2]
     unaware.operator, unaware.former = b"n" * 32, (OPERATORS_KEY,)
     heal(world)
     assert world.hosts[1].id in unaware.node.sealer.expelled
 
 
-def test_a_host_that_the_roll_leaves_out_makes_no_key_although_it_knows_of_the_expulsion(world):
+def test_host_missing_from_the_signed_member_list_never_rotates_the_key(world):
     stranger = world.add()
     for item in world.hosts[0].store.everything():
         stranger.store.merge(item)

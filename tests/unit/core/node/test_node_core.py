@@ -151,7 +151,7 @@ def net():
     return made
 
 
-def test_hosts_that_know_one_seed_become_one_cluster(net):
+def test_hosts_sharing_one_seed_form_one_cluster(net):
     for name in "abcd":
         assert net.states(name) == dict.fromkeys("abcd", "alive")
     assert len(net.digests()) == 1
@@ -168,14 +168,14 @@ def test_a_join_works_where_tcp_is_blocked_but_udp_is_not():
     assert len(net.digests()) == 1
 
 
-def test_news_is_everywhere_before_any_timer_fires(net):
+def test_update_reaches_all_hosts_before_any_timer_fires(net):
     net.put("c", 9)
     assert all(node.store.get(Kind.HOST, bytes([9]) * 16) for node in net.nodes.values())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", long_except(["written here", "in a datagram", "by stream"], "by stream"))
-def test_what_comes_together_goes_on_together(way):
+def test_records_that_arrive_together_are_forwarded_together(way):
     net = Net(*"abcdefghijklmnop")  # more hosts than a neighbourhood
     net.run(3.0)
     node, peer = net.nodes["a"], net.nodes["b"]
@@ -201,7 +201,7 @@ def test_what_comes_together_goes_on_together(way):
     assert set(told.values()) == {1}
 
 
-def test_what_several_neighbours_bring_at_once_goes_back_to_none_of_them():
+def test_record_received_from_several_peers_is_not_echoed_to_them():
     net = Net(*"abcdefghijklmnop")
     net.run(3.0)
     node, peers = net.nodes["a"], [net.nodes[name] for name in "bcdefgh"]
@@ -217,7 +217,7 @@ def test_what_several_neighbours_bring_at_once_goes_back_to_none_of_them():
     assert not told & {source for _, source in arrived}
 
 
-def test_who_brings_one_of_several_news_is_told_the_others():
+def test_records_from_different_peers_in_one_batch_reach_all_gossip_neighbours():
     net = Net(*"abcdefghijklmnop")
     net.run(3.0)
     node = net.nodes["a"]
@@ -231,7 +231,7 @@ def test_who_brings_one_of_several_news_is_told_the_others():
     assert len({to for _, to in node.take_datagrams()}) >= 2 * RINGS - 1
 
 
-def test_news_does_not_go_to_a_host_that_failed(net):
+def test_updates_are_not_sent_to_a_failed_host(net):
     net.kill("d")
     net.run(30.0)
     assert net.states("a")["d"] == "failed"
@@ -240,7 +240,7 @@ def test_news_does_not_go_to_a_host_that_failed(net):
     assert {to for _, to in net.nodes["a"].take_datagrams()} == {net.address("b"), net.address("c")}
 
 
-def test_a_host_at_rest_wakes_for_its_probes_and_hardly_for_more():
+def test_idle_host_wakes_about_once_per_probe():
     net = Net("a", "b", "c")
     net.run(30.0)
     node, woken = net.nodes["a"], []
@@ -250,7 +250,7 @@ def test_a_host_at_rest_wakes_for_its_probes_and_hardly_for_more():
     assert 20 <= len(woken) <= 23
 
 
-def test_a_local_item_never_leaves_its_host_and_does_not_spoil_what_goes_with_it(net):
+def test_host_local_record_is_omitted_from_a_gossiped_batch(net):
     body = Attachment(
         boot_id="b", netns_cookie=1, netns_path="/p", ifname="eth0", host_if="mh1", peer_if="mp1"
     )
@@ -267,7 +267,7 @@ def test_a_local_item_never_leaves_its_host_and_does_not_spoil_what_goes_with_it
         assert not [reason for reason in node.counters if reason.startswith("refused")]
 
 
-def test_news_that_a_host_missed_is_repaired_within_a_few_periods(net):
+def test_missed_update_is_repaired_within_a_few_probe_periods(net):
     net.lost = lambda source, destination: destination == "d"
     net.put("a", 9)
     assert len(net.digests()) == 2
@@ -277,7 +277,7 @@ def test_news_that_a_host_missed_is_repaired_within_a_few_periods(net):
     assert net.nodes["d"].store.get(Kind.HOST, bytes([9]) * 16)
 
 
-def test_a_dead_host_is_noticed_by_all_and_its_return_too(net):
+def test_peers_detect_a_hosts_failure_and_its_return(net):
     net.kill("d")
     net.run(8.0)
     assert net.states("a")["d"] == net.states("b")["d"] == "failed"
@@ -296,7 +296,7 @@ def test_a_host_that_returns_with_a_clock_far_behind_is_alive_again(net):
     assert net.nodes["d"].swim.incarnation > 5
 
 
-def test_a_host_that_restarts_at_once_is_never_failed(net):
+def test_immediately_restarted_host_is_never_marked_failed(net):
     net.kill("d")
     net.boot("d", seeds="")
     net.run(6.0)
@@ -324,7 +324,7 @@ def test_a_partition_heals_without_help_even_when_both_sides_restarted_meanwhile
     assert right
 
 
-def test_a_host_whose_address_changes_is_reached_there_at_once_and_never_failed(net):
+def test_address_change_propagates_immediately_without_a_false_failure(net):
     net.move("c", "192.0.2.77")
     net._exchange()
     assert {node.address_of(b"c" * 16) for name, node in net.nodes.items() if name != "c"} == {
@@ -335,7 +335,7 @@ def test_a_host_whose_address_changes_is_reached_there_at_once_and_never_failed(
     assert not [e for events in net.events.values() for e in events if type(e).__name__ == "MemberFailed"]
 
 
-def test_a_host_that_moves_while_nobody_hears_is_found_again(net):
+def test_host_that_changes_address_while_partitioned_rejoins(net):
     net.lost = lambda source, destination: "c" in (source, destination)
     net.move("c", "192.0.2.77")
     net.run(12.0)
@@ -345,7 +345,7 @@ def test_a_host_that_moves_while_nobody_hears_is_found_again(net):
     assert len(net.digests()) == 1
 
 
-def test_a_host_that_leaves_is_gone_at_once_and_not_retried(net):
+def test_leaving_host_is_marked_left_immediately_and_stays_left(net):
     net.nodes["d"].leave(net.now)
     net._exchange()
     assert net.states("a")["d"] == "left"
@@ -364,7 +364,7 @@ def test_an_announced_restart_is_not_a_failure(net):
     assert net.states("a")["d"] == "failed", "but not for ever"
 
 
-def test_a_host_that_agreed_with_its_peer_stays_in_sync_when_that_is_gone_before_anybody_asked(net):
+def test_host_stays_in_sync_after_its_only_peer_fails(net):
     two = Net("a", "b")
     two.run(4)
     two.kill("b")
@@ -372,7 +372,7 @@ def test_a_host_that_agreed_with_its_peer_stays_in_sync_when_that_is_gone_before
     assert two.nodes["a"].in_sync(two.now)
 
 
-def test_rows_may_be_deleted_only_once_in_sync():
+def test_host_is_in_sync_after_matching_a_peer_or_a_minute_alone():
     net = Net("a")
     net.run(1.0)
     assert not net.nodes["a"].in_sync(net.now)
@@ -383,7 +383,7 @@ def test_rows_may_be_deleted_only_once_in_sync():
     assert net.nodes["b"].in_sync(net.now)
 
 
-def test_one_peer_that_agrees_is_not_enough_where_there_are_two():
+def test_host_with_two_peers_is_in_sync_only_after_matching_both():
     net = Net("b")
     net.boot("c", seeds="b")
     net.run(2.0)
@@ -397,7 +397,7 @@ def test_one_peer_that_agrees_is_not_enough_where_there_are_two():
     assert net.nodes["a"].in_sync(net.now)
 
 
-def test_a_peer_that_differs_again_is_no_proof_of_being_in_sync(net):
+def test_digest_mismatch_cancels_a_peers_earlier_match(net):
     node = net.nodes["a"]
     node.distrust("its disk is older than it was", net.now)
     b, c, same = b"b" * 16, b"c" * 16, node.store.digest
@@ -406,14 +406,14 @@ def test_a_peer_that_differs_again_is_no_proof_of_being_in_sync(net):
         assert node.in_sync(net.now) == in_sync
 
 
-def test_a_change_is_told_once_with_who_brought_it(net):
+def test_record_change_emits_one_event_naming_the_sender(net):
     net.put("c", 9)
     changes = [e for e in net.events["a"] if isinstance(e, Changed) and e.change.key.id == bytes([9]) * 16]
     assert len(changes) == 1
     assert changes[0].source in {name.encode() * 16 for name in "bcd"}
 
 
-def test_junk_is_counted_and_changes_nothing(net):
+def test_junk_datagrams_are_counted_and_ignored(net):
     digest = net.nodes["a"].store.digest
     for junk in (b"", b"\x51", bytes(40), bytes(2000), Random(1).randbytes(200)):
         net.nodes["a"].receive(junk, Address("192.0.2.9", 1), net.now)
@@ -434,7 +434,7 @@ def own_item(name, kind):
 
 
 @pytest.mark.parametrize("kind", [Kind.HOST, Kind.GRANT])
-def test_a_host_whose_disk_is_older_than_what_peers_hold_of_it_says_so_until_it_has_learnt_it(net, kind):
+def test_host_with_outdated_disk_state_raises_an_alarm_until_resynchronised(net, kind):
     net.run(3)
     item = own_item("c", kind)
     net.nodes["c"].put([item], net.now)
@@ -449,7 +449,7 @@ def test_a_host_whose_disk_is_older_than_what_peers_hold_of_it_says_so_until_it_
     assert net.nodes["c"].in_sync(net.now)
 
 
-def test_a_host_that_lost_its_state_does_not_trust_itself_for_being_alone_while_others_are_known():
+def test_host_with_lost_state_waits_for_a_known_peer_to_resynchronise():
     net = Net("a", "b")
     net.run(3)
     net.nodes["a"].distrust("lost", net.now)
@@ -461,7 +461,7 @@ def test_a_host_that_lost_its_state_does_not_trust_itself_for_being_alone_while_
     assert alarms(net, "a") == ["rolled-back", "relearnt"]
 
 
-def test_a_host_that_lost_its_state_and_knows_nobody_trusts_itself_after_a_while():
+def test_host_with_lost_state_and_no_peers_recovers_after_a_timeout():
     net = Net("a")
     net.nodes["a"].distrust("lost", net.now)
     net.run(ALONE_S - 1)
@@ -476,7 +476,7 @@ def announce(net, source, target, *stamps):
     return [event for event in net.events[target] if isinstance(event, FetchWanted)]
 
 
-def test_what_many_announce_is_fetched_once_and_again_after_a_while(net):
+def test_announced_record_is_fetched_once_per_version_and_retry_interval(net):
     net.run(3)
     stamp = Stamp(Kind.NETWORK, b"n" * 16, Version(0, 1, b"w" * 16))
     assert len(announce(net, "b", "a", stamp)) == 1
@@ -487,7 +487,7 @@ def test_what_many_announce_is_fetched_once_and_again_after_a_while(net):
     assert len(announce(net, "c", "a", newer)) == 3
 
 
-def test_what_is_announced_is_fetched_of_a_newer_hosts_kind_too_and_of_a_local_kind_never(net):
+def test_announced_record_of_unknown_kind_is_fetched_but_never_a_local_kind(net):
     net.run(3)
     version = Version(0, 1, b"w" * 16)
     assert announce(net, "b", "a", Stamp(Kind.ATTACHMENT, b"n" * 16, version)) == []
@@ -499,7 +499,7 @@ def newer(kind, number, counter, *more):
     return decode_item(pack([kind, bytes([number]) * 16, 0, counter, b"w" * 16, False, bytes(16), 0, *more]))
 
 
-def test_hosts_of_two_versions_agree_on_what_only_the_newer_one_understands(net):
+def test_records_with_unknown_kinds_and_fields_converge_on_all_hosts(net):
     facts = [*body_fields(HostFacts("x", bytes(4), 1, 1500)), "a field of the next version", {"b": [1]}]
     odd = [newer(31, 1, 1, {"a": "body"}), newer(31, 2, 1, None), newer(Kind.HOST, 3, 1, facts)]
     net.lost = lambda source, destination: destination == "d"
@@ -522,7 +522,7 @@ def test_hosts_of_two_versions_agree_on_what_only_the_newer_one_understands(net)
     assert len(net.digests()) == 1
 
 
-def test_what_only_a_newer_host_understands_of_itself_outlives_the_verdict_on_it(net):
+def test_unknown_member_fields_are_preserved_when_the_member_fails(net):
     """``d`` hears of it first by its being suspected."""
     facts = [*body_fields(MemberFacts("x", Address("192.0.2.99", 1).packed, 1, b"w" * 16)), "a new field"]
     net.lost = lambda source, destination: destination == "d"
@@ -535,7 +535,7 @@ def test_what_only_a_newer_host_understands_of_itself_outlives_the_verdict_on_it
         assert encode_item(node.store.get(Kind.MEMBER, b"x" * 16)) == verdict
 
 
-def test_one_host_opens_a_few_syncs_at_once_however_many_differ():
+def test_number_of_concurrent_tcp_syncs_is_limited():
     net = Net(*"abcdefghijklmnop")
     net.run(5)
     node = net.nodes["a"]
@@ -545,7 +545,7 @@ def test_one_host_opens_a_few_syncs_at_once_however_many_differ():
     assert sum(isinstance(event, SyncWanted) for event in node.take_events()) == SYNCS_AT_ONCE
 
 
-def test_each_direction_of_a_path_is_measured_up_to_what_both_underlays_carry(net):
+def test_path_mtu_is_measured_per_direction_up_to_the_smaller_underlay_mtu(net):
     net.carries = {("a", "b"): 1400, ("b", "a"): 1450}
     for name, mtu in (("a", 1500), ("b", 9000), ("c", 1500), ("d", 1500)):
         net.nodes[name].set_underlay_mtu(mtu, net.now)
@@ -569,7 +569,7 @@ def test_each_direction_of_a_path_is_measured_up_to_what_both_underlays_carry(ne
 
 
 @pytest.mark.parametrize("buckets", [(0,), (0,) * 1000, tuple(range(128))])
-def test_a_datagram_that_asks_for_all_there_is_is_refused(net, buckets):
+def test_udp_repair_request_for_all_records_is_refused(net, buckets):
     """1,000 bytes of it had a host with 3,000 items write 500 MB for its sender."""
     a, b = net.nodes["a"], net.nodes["b"]
     for number in range(300):
@@ -583,7 +583,7 @@ def test_a_datagram_that_asks_for_all_there_is_is_refused(net, buckets):
     assert not a.take_datagrams()
 
 
-def test_a_long_datagram_with_anything_but_a_probe_is_refused(net):
+def test_oversized_datagram_is_refused_unless_it_is_an_mtu_probe(net):
     a, b = net.nodes["a"], net.nodes["b"]
     plaintext = join([encode_message(Nack(n)) for n in range(1000)])
     datagram = a.sealer.seal(b.me, plaintext, probe=True)

@@ -64,7 +64,7 @@ def announced(*items):
         (RowsTold(ID, 1), Received),
     ],
 )
-def test_a_message_of_a_feature_goes_to_the_driver_with_its_sender_and_is_counted(message, event):
+def test_feature_message_is_counted_and_emitted_with_its_sender(message, event):
     here = Among(1)
     here.now += 0.01
     assert here.hear(1, message, message) == []
@@ -73,14 +73,14 @@ def test_a_message_of_a_feature_goes_to_the_driver_with_its_sender_and_is_counte
     assert here.node.swim.members[host(1)].last_seen == here.now
 
 
-def test_messages_of_membership_are_taken_and_those_of_streams_are_not():
+def test_datagram_may_carry_membership_messages_but_not_tcp_sync_messages():
     here = Among(1)
     sent = here.hear(1, Done(), Done(), Nack(1), IndirectAck(1), PingReq(7, host(0)), MtuProbe(8, b""))
     assert sent == [(1, MtuAck(8)), (1, IndirectAck(7))]
     assert here.refused() == {"stream message in datagram": 2}
 
 
-def test_a_sealed_datagram_that_does_not_decode_is_counted_and_spoils_none_that_came_with_it():
+def test_undecodable_datagram_is_counted_without_affecting_its_batch():
     here = Among(1)
     datagrams = [
         *(here.peer(1).sealer.seal(host(0), b"\xc1") for _ in range(2)),
@@ -91,7 +91,7 @@ def test_a_sealed_datagram_that_does_not_decode_is_counted_and_spoils_none_that_
 
 
 @pytest.mark.parametrize(("size", "answers"), [(1232, [(1, MtuAck(8))]), (1233, [])])
-def test_a_datagram_of_several_messages_has_1232_bytes_at_most(size, answers):
+def test_datagram_with_several_messages_is_limited_to_1232_bytes(size, answers):
     here = Among(1)
     plaintext = join([encode_message(Nack(1)), encode_message(MtuProbe(8, bytes(size - 50)))])
     for _ in range(2):
@@ -100,14 +100,14 @@ def test_a_datagram_of_several_messages_has_1232_bytes_at_most(size, answers):
     assert here.refused() == ({} if answers else {"long": 2})
 
 
-def test_a_probe_alone_may_be_longer():
+def test_single_mtu_probe_may_exceed_the_datagram_size_limit():
     here = Among(1)
     datagram = here.peer(1).sealer.seal(host(0), encode_probe(8, 8000), probe=True)
     assert here.receive(1, datagram) == [(1, MtuAck(8))]
 
 
 @pytest.mark.parametrize("kind", [Kind.LOCAL_NETWORK, Kind.NETWORK])
-def test_a_local_record_is_told_to_the_driver_alone(kind):
+def test_host_local_record_emits_an_event_but_is_not_gossiped(kind):
     here, item = Among(1), Item(kind, ID, Version(0, 1, b""), Network("n", "bridge", ()))
     item = here.node.authority.sign(item)
     here.node.put([item], here.now)
@@ -125,11 +125,11 @@ def test_messages_to_one_host_share_a_datagram_in_their_order():
 @pytest.mark.parametrize(
     "claim", [Suspect(host(3), BOOT, host(1), facts(3)), Restarting(host(3), BOOT, 5000)]
 )
-def test_a_claim_about_a_host_goes_on_to_all_neighbours_but_its_sender(claim):
+def test_suspicion_or_restart_notice_is_forwarded_to_all_neighbours_except_the_sender(claim):
     assert dict(Among(1, 2, 3).hear(1, claim)) == {2: claim, 3: claim}
 
 
-def test_all_that_follows_from_one_datagram_is_stored_passed_on_answered_and_told():
+def test_all_messages_of_one_datagram_are_processed_and_answered():
     here = Among(1, 2)
     claims = [Suspect(host(n), BOOT, host(1), facts(n)) for n in (3, 4)]
     sent = here.hear(1, *claims, PingReq(7, host(0)), PingReq(8, host(0)))
@@ -146,14 +146,14 @@ def test_a_restart_is_announced_at_once():
 
 
 # --- records ------------------------------------------------------------------------------------------------
-def test_a_start_writes_the_hosts_own_record_above_the_one_on_disk_and_tells_of_no_other():
+def test_startup_raises_the_stored_incarnation_and_emits_no_other_change():
     before = member(0, incarnation=5000)
     changed = Changed(Change(before.key, member(0, incarnation=5001), before), None)
     assert Among(1, disk=[before]).at_start == [changed]
 
 
 @pytest.mark.parametrize("fetched", [False, True])
-def test_a_new_record_goes_on_once_and_who_brings_an_older_one_is_told_the_newer(fetched):
+def test_new_record_is_forwarded_once_and_a_stale_sender_gets_the_newer_version(fetched):
     here, item = Among(1, 2), record(1, 2)
     if fetched:
         here.node.take_fetched(item, host(1), here.now)
@@ -165,20 +165,20 @@ def test_a_new_record_goes_on_once_and_who_brings_an_older_one_is_told_the_newer
     assert here.events() == [Changed(Change(item.key, item, None), host(1))]
 
 
-def test_two_peers_whose_news_came_together_each_get_the_others():
+def test_two_peers_in_one_receive_batch_get_each_others_updates():
     here = Among(1, 2)
     here.node.receive_all([(here.sealed(n, News((record(n),))), address(n)) for n in (1, 2)], here.now)
     assert {(n, item) for n, news in here.sent() for item in news.items} >= {(1, record(2)), (2, record(1))}
 
 
-def test_who_brings_an_older_record_together_with_anothers_newer_one_is_told_the_newer():
+def test_stale_sender_gets_the_newer_record_from_the_same_receive_batch():
     here = Among(1, 2)
     here.node.receive_all([(here.sealed(n, News((record(1, n),))), address(n)) for n in (2, 1)], here.now)
     assert {(n, item) for n, news in here.sent() for item in news.items} == {(1, record(1, 2))}
 
 
 @pytest.mark.parametrize("size", [1000, 1001])
-def test_a_record_above_1000_bytes_is_announced(size):
+def test_record_above_1000_bytes_is_announced_instead_of_sent(size):
     here, routes = Among(1, 2), ("r" * 200,) * 4
     lacking = size - len(encode_item(record(1, routes=routes))) - 2
     item = record(1, routes=(*routes, "r" * lacking))
@@ -186,7 +186,7 @@ def test_a_record_above_1000_bytes_is_announced(size):
     assert dict(here.sent()) == dict.fromkeys((1, 2), announced(item) if size > 1000 else News((item,)))
 
 
-def test_of_announced_records_those_are_fetched_that_are_missing_or_newer_and_again_after_three_seconds():
+def test_missing_or_newer_announced_records_are_fetched_with_a_three_second_retry():
     here = Among(1, disk=[record(n, 2) for n in (1, 2, 3)])
     wanted = FetchWanted(host(1), address(1), (record(3).key, record(4).key))
     for here.now, expected in ((100.0, [wanted]), (102.9, []), (103.0, [wanted])):
@@ -194,7 +194,7 @@ def test_of_announced_records_those_are_fetched_that_are_missing_or_newer_and_ag
         assert here.events(FetchWanted) == expected
 
 
-def test_the_last_1024_fetches_are_remembered():
+def test_fetch_deduplication_remembers_the_last_1024_records():
     here = Among(1)
     for first in range(0, 1050, 25):
         here.hear(1, announced(*map(record, range(first, first + 25))))
@@ -203,7 +203,7 @@ def test_the_last_1024_fetches_are_remembered():
     assert [event.keys for event in here.events()] == [(record(25).key,)]
 
 
-def test_a_claim_that_nobody_could_refute_is_told_of_and_neither_stored_nor_passed_on():
+def test_claim_above_the_maximum_incarnation_is_reported_and_dropped():
     here = Among(1, 2)
     assert here.news(1, *[member(2, Rank.FAILED, INCARNATION_MAX + 1)] * 2) == []
     assert here.store.get(Kind.MEMBER, host(2)) == member(2)
@@ -214,7 +214,7 @@ def test_a_claim_that_nobody_could_refute_is_told_of_and_neither_stored_nor_pass
 
 
 # --- greetings and addresses --------------------------------------------------------------------------------
-def test_a_stranger_is_asked_who_it_is_and_after_its_hello_answered_where_it_was_heard():
+def test_unknown_sender_must_handshake_and_is_then_answered_at_its_source_address():
     here, ping = Among(), Ping(7, bytes(16), View(0, 0))
     assert here.hear(5, ping) == [(5, Type.WHO)]
     assert here.receive(5, here.peer(5).sealer.hello(here.now)) == [(5, Type.HELLO_ACK)]
@@ -222,13 +222,13 @@ def test_a_stranger_is_asked_who_it_is_and_after_its_hello_answered_where_it_was
     assert here.hear(5, ping) == [(5, Ack(7, here.store.digest, View(0, 0)))]
 
 
-def test_a_member_is_answered_at_the_address_of_its_record_wherever_it_was_heard():
+def test_member_is_answered_at_its_recorded_address_not_the_source_address():
     here = Among(1)
     assert here.receive(9, here.sealed(1, MtuProbe(8, b""))) == [(1, MtuAck(8))]
     assert here.node.heard_from == {host(1): address(9)}
 
 
-def test_a_peer_that_cannot_read_this_host_is_greeted_until_it_answers():
+def test_peer_that_lacks_our_session_gets_hellos_until_it_answers():
     here = Among(1)
     here.node.renew("a test", here.now)
     unread = here.node.take_datagrams()[-1][0]
@@ -241,7 +241,7 @@ def test_a_peer_that_cannot_read_this_host_is_greeted_until_it_answers():
 
 
 @pytest.mark.parametrize(("n", "known"), [(1, 700), (2, 0)])
-def test_the_answer_to_a_hello_has_both_incarnations(n, known):
+def test_hello_reply_carries_the_incarnations_of_both_hosts(n, known):
     here = Among(disk=[member(1, incarnation=700), member(0, incarnation=5000)])
     peer = here.peer(n)
     here.receive(n, peer.sealer.hello(here.now))
@@ -252,14 +252,14 @@ def test_the_answer_to_a_hello_has_both_incarnations(n, known):
 @pytest.mark.parametrize(
     ("known", "then"), [(BOOT, BOOT), (5000, 5001), (INCARNATION_MAX, BOOT), (INCARNATION_MAX + 1, BOOT)]
 )
-def test_a_host_goes_above_the_incarnation_at_which_a_greeted_peer_knows_it(known, then):
+def test_host_raises_its_incarnation_above_a_higher_one_in_a_hello_reply(known, then):
     here = Among(1)
     here.peer(1).knows = known
     here.greeted(1)
     assert here.store.get(Kind.MEMBER, host(0)) == member(0, incarnation=then)
 
 
-def test_a_twin_that_answers_a_hello_is_no_peer():
+def test_hello_reply_from_a_clone_of_this_host_is_ignored():
     here = Among()
     twin = here.peer(0).sealer
     twin.renew(b"t" * 16)
@@ -269,7 +269,7 @@ def test_a_twin_that_answers_a_hello_is_no_peer():
     assert (here.events(), here.node.heard_from, here.refused()) == ([], {}, {})
 
 
-def test_a_message_without_an_address_or_a_session_is_counted_and_a_session_is_asked_for():
+def test_unsendable_message_is_counted_and_a_missing_session_triggers_a_hello():
     here = Among(disk=[member(1, Rank.FAILED)])
     here.now += 0.5
     for n in (1, 2, 1, 2):
@@ -277,7 +277,7 @@ def test_a_message_without_an_address_or_a_session_is_counted_and_a_session_is_a
     assert (here.sent(), here.node.counters) == ([(1, Type.HELLO)], {"no session": 2, "no address": 2})
 
 
-def test_a_failed_member_is_greeted_with_each_ping_and_with_nothing_else():
+def test_only_pings_to_a_failed_member_are_preceded_by_a_hello():
     here = Among(1, 2)
     here.news(1, member(2, Rank.FAILED))
     here.now += 0.25
@@ -286,14 +286,14 @@ def test_a_failed_member_is_greeted_with_each_ping_and_with_nothing_else():
     assert here.hear(1, PingReq(7, host(2)))[0] == (2, Type.HELLO)
 
 
-def test_a_host_that_has_moved_greets_a_seed_at_its_former_address_and_none_at_the_new_one():
+def test_moved_host_sends_hellos_to_a_seed_at_its_old_address_only():
     here = Among()
     here.node.use_seeds([address(0), address(9)])
     here.node.move(address(9), here.now)
     assert here.run(1.0) == [(0, Type.HELLO)]
 
 
-def test_a_host_whose_last_peer_leaves_greets_its_seeds_within_a_second():
+def test_host_contacts_its_seeds_within_a_second_after_its_last_peer_leaves():
     here = Among(1)
     here.run(1.5)
     here.node.use_seeds([address(9)])
@@ -306,14 +306,14 @@ def test_a_host_whose_last_peer_leaves_greets_its_seeds_within_a_second():
 @pytest.mark.parametrize(
     ("seen", "kept"), [(bytes(4), True), (bytes(16), True), (b"", False), (bytes(5), False)]
 )
-def test_a_streams_answer_tells_where_this_host_was_seen(seen, kept):
+def test_tcp_probe_reply_reports_this_hosts_observed_address(seen, kept):
     here = Among(1)
     here.node.stream_pong(host(1), 1, here.now, seen)
     assert here.node.seen_at == ({host(1): seen} if kept else {})
     assert here.events() == [SyncWanted(host(1), address(1))]
 
 
-def test_a_pause_that_a_streams_answer_shows_is_told_at_once():
+def test_late_tcp_probe_reply_reveals_a_local_pause_immediately():
     here = Among(1)
     here.node.stream_pong(host(1), 1, here.node.swim.deadline() + 5)
     assert here.events(Paused) == [Paused(pytest.approx(5))]
@@ -343,15 +343,13 @@ def by_stream_alone(here, seconds, *silent):
         ((1, 2, 3), (1, 2, 3), "degraded degraded renewed degraded"),
     ],
 )
-def test_the_session_is_renewed_once_where_two_peers_or_the_only_one_answer_by_stream_alone(
-    peers, silent, told
-):
+def test_session_is_renewed_once_when_peers_answer_only_over_tcp(peers, silent, told):
     here = Among(*peers)
     assert by_stream_alone(here, 12, *silent) == told
     assert by_stream_alone(here, 12).split() == ["well"] * len(silent)
 
 
-def test_a_renewed_host_drops_its_probes_and_greets_and_syncs_as_at_a_start():
+def test_session_renewal_drops_mtu_probes_and_repeats_handshake_and_sync():
     here = Among(1)
     here.greeted(1)
     here.ping(1, agrees=True)
@@ -376,13 +374,13 @@ def probed(here, seconds):
 
 
 @pytest.mark.parametrize(("n", "full", "least"), [(1, 1472, 548), (V6, 1452, 1232)])
-def test_probes_fill_an_ip_packet_and_fall_back_to_the_least_of_the_peers_family(n, full, least):
+def test_mtu_probes_start_at_full_size_and_fall_back_to_the_ip_minimum(n, full, least):
     here = Among(n)
     here.node.set_underlay_mtu(1500, here.now)
     assert probed(here, 1.1) == [(n, full)] * 3 + [(n, least)]
 
 
-def test_paths_are_measured_up_to_the_underlays_on_record_and_anew_when_asked():
+def test_path_mtu_is_probed_up_to_the_peers_underlay_and_again_on_request():
     here = Among(1, 2, disk=[underlay(1, 1400), member(3, Rank.FAILED)])
     node = here.node
     node.set_underlay_mtu(1500, here.now)
@@ -402,14 +400,14 @@ def test_paths_are_measured_up_to_the_underlays_on_record_and_anew_when_asked():
     assert not node.measuring(host(0))
 
 
-def test_no_probe_is_sent_without_a_session():
+def test_no_mtu_probe_is_sent_without_a_session():
     here = Among(1)
     here.node.sealer._sessions.forget(host(1))
     here.node.set_underlay_mtu(1500, here.now)
     assert probed(here, 0.2) == []
 
 
-def test_paths_that_are_due_together_are_all_probed_and_those_that_go_together_all_told_of():
+def test_simultaneous_mtu_probes_and_path_removals_are_all_handled():
     here = Among(1, 2, disk=[underlay(1, 1400), underlay(2, 1300)])
     here.node.set_underlay_mtu(1500, here.now)
     here.run(0.25)

@@ -39,7 +39,7 @@ def ended(origin):
 
 
 # --- repair by datagram -------------------------------------------------------------------------------------
-def test_repair_begins_at_the_second_differing_digest_in_a_row_and_with_one_peer_twice_a_second_at_most():
+def test_repair_starts_at_the_second_digest_mismatch_and_is_rate_limited_per_peer():
     here = Among(1, 2)
     for agrees in (False, True, False):
         assert here.ping(1, agrees=agrees) == []
@@ -49,7 +49,7 @@ def test_repair_begins_at_the_second_differing_digest_in_a_row_and_with_one_peer
     assert here.node.counters["repairs"] == 3
 
 
-def test_a_digest_is_compared_before_the_news_that_came_after_it_is_taken():
+def test_digest_is_compared_before_later_updates_in_the_batch_are_merged():
     here = Among(1)
     messages = Ping(1, here.store.digest, View(0, 0)), News((record(1),))
     here.node.receive_all([(here.sealed(1, message), address(1)) for message in messages], here.now)
@@ -57,7 +57,7 @@ def test_a_digest_is_compared_before_the_news_that_came_after_it_is_taken():
 
 
 @pytest.mark.parametrize(("records", "buckets"), [(1100, 128), (2200, 256)])
-def test_up_to_128_buckets_are_repaired_by_datagram_also_after_a_sync_has_failed(records, buckets):
+def test_udp_repair_is_used_only_up_to_128_digest_buckets(records, buckets):
     here = Among(1, disk=map(record, range(records)))
     assert here.store.digests.count == buckets
     by_datagram = [(1, hashes(here, 128))] if buckets == 128 else []
@@ -72,7 +72,9 @@ def test_up_to_128_buckets_are_repaired_by_datagram_also_after_a_sync_has_failed
     ("records", "count", "differing", "by_stream"),
     [(18, 1, 1, False), (19, 1, 1, True), (0, 128, 8, False), (0, 128, 9, True)],
 )
-def test_up_to_8_differing_buckets_of_20_records_are_answered_by_stamps(records, count, differing, by_stream):
+def test_small_differences_are_repaired_over_udp_and_large_differences_over_tcp(
+    records, count, differing, by_stream
+):
     here = Among(1, disk=map(record, range(records)))
     sent = [(n, each.count, each.buckets) for n, each in here.hear(1, hashes(here, count, differing))]
     assert (sent, here.events()) == (
@@ -93,7 +95,7 @@ def test_up_to_8_differing_buckets_of_20_records_are_answered_by_stamps(records,
         (Stamps(16, (*range(9),), ()), True),
     ],
 )
-def test_a_count_of_buckets_that_no_repair_by_datagram_has_is_refused(message, refused):
+def test_udp_repair_with_an_invalid_bucket_count_is_refused(message, refused):
     here = Among(1, disk=map(record, range(80)))
     assert here.store.digests.count == 8
     assert (here.hear(1, message, message) == []) == refused
@@ -101,7 +103,7 @@ def test_a_count_of_buckets_that_no_repair_by_datagram_has_is_refused(message, r
     assert not here.node.in_sync(here.now)
 
 
-def test_stamps_are_answered_with_what_is_newer_here_and_the_rest_is_asked_for_20_at_a_time():
+def test_repair_sends_newer_records_and_requests_missing_records_in_batches_of_20():
     here, lacking = Among(1, 2, disk=[record(0, 2)]), [record(n) for n in range(1, 26)]
     keys = tuple(item.key for item in lacking)
     sent = here.hear(1, Stamps(1, (), tuple(map(stamp, [record(0), *lacking]))))
@@ -111,13 +113,13 @@ def test_stamps_are_answered_with_what_is_newer_here_and_the_rest_is_asked_for_2
 @pytest.mark.parametrize(
     "asks", [Want((record(1).key,)), Stamps(1, (), (stamp(record(1)),)), News((record(1),))]
 )
-def test_a_refutation_leaves_before_the_records_that_a_peer_lacks(asks):
+def test_refutation_is_sent_before_repair_records(asks):
     here = Among(1, disk=[record(1, 2)])
     _, *sent = here.hear(1, asks, Ping(1, bytes(16), View(BOOT, 2)))
     assert sent == [(1, News((member(0, incarnation=BOOT + 1),))), (1, News((record(1, 2),)))]
 
 
-def test_all_records_that_a_peer_wants_or_has_older_are_sent():
+def test_peer_gets_all_records_that_it_requests_or_has_outdated():
     items = record(1, 2), record(2, 2)
     here = Among(1, disk=items)
     for asks in (
@@ -127,18 +129,18 @@ def test_all_records_that_a_peer_wants_or_has_older_are_sent():
         assert here.hear(1, asks) == [(1, News(items))]
 
 
-def test_the_stamps_of_all_differing_buckets_are_sent_in_as_many_messages_as_they_need():
+def test_version_lists_of_differing_buckets_are_split_across_messages():
     here = Among(1, disk=map(record, range(30)))
     stamps = {each for _, message in here.hear(1, hashes(here, 4, 4)) for each in message.stamps}
     assert stamps == {*map(stamp, here.store.everything())}
 
 
-def test_a_refutation_leaves_before_news_that_is_passed_on():
+def test_refutation_is_sent_before_forwarded_updates():
     sent = Among(1, 2).hear(1, News((record(1),)), Ping(1, bytes(16), View(BOOT, 2)))
     assert [each.items for n, each in sent if n == 2] == [(member(0, incarnation=BOOT + 1),), (record(1),)]
 
 
-def test_news_that_pacing_holds_back_wakes_the_node(monkeypatch):
+def test_node_wakes_to_send_rate_limited_updates(monkeypatch):
     monkeypatch.setattr("meshd.core.node.outbox.NEWS_BURST_BYTES", 1)
     here = Among(1)
     here.node.put([record(1)], here.now)
@@ -147,14 +149,14 @@ def test_news_that_pacing_holds_back_wakes_the_node(monkeypatch):
 
 
 # --- syncs --------------------------------------------------------------------------------------------------
-def test_a_joining_host_syncs_with_the_first_two_that_answer():
+def test_joining_host_syncs_with_the_first_two_responding_peers():
     here = Among(1, 2, 3)
     for n in (1, 2, 3):
         here.greeted(n)
     assert (here.events(), here.node.counters["syncs"]) == (syncs(1, 2), 2)
 
 
-def test_a_host_that_has_joined_syncs_with_those_that_answer_and_are_no_living_members():
+def test_joined_host_syncs_after_a_handshake_only_with_peers_not_marked_alive():
     here = Among(1, disk=[member(2, Rank.FAILED), member(3, Rank.LEFT)])
     here.ping(1, agrees=True)
     for n in (1, 2, 3, 4):
@@ -163,7 +165,7 @@ def test_a_host_that_has_joined_syncs_with_those_that_answer_and_are_no_living_m
     assert here.node.address_of(host(4)) == address(4)
 
 
-def test_eight_syncs_are_open_at_once_and_one_that_never_ends_counts_for_30_seconds():
+def test_at_most_eight_syncs_run_and_stuck_syncs_expire_after_30_seconds():
     here = Among()
     for here.now, expected in ((100.0, range(1, 9)), (129.9, ()), (130.0, range(1, 9))):
         for n in range(1, 10):
@@ -171,7 +173,7 @@ def test_eight_syncs_are_open_at_once_and_one_that_never_ends_counts_for_30_seco
         assert here.events() == syncs(*expected)
 
 
-def test_a_joining_host_passes_on_nothing_of_a_sync_and_a_member_the_first_500_records():
+def test_synced_records_are_forwarded_only_after_joining_and_at_most_500():
     here, items = Among(1, 2), tuple(map(record, range(1, 502)))
     assert streamed(here, 1, (record(0, 2), record(0, 1))) == []
     assert [event.source for event in here.events()] == [host(1)]
@@ -189,7 +191,7 @@ def test_a_joining_host_passes_on_nothing_of_a_sync_and_a_member_the_first_500_r
         pytest.param(lambda here, n: here.hear(n, hashes(here, 1)), -math.inf, id="buckets"),
     ],
 )
-def test_a_host_is_in_sync_once_two_living_peers_agree_and_after_a_loss_once_two_agree_anew(agree, agreed_at):
+def test_host_needs_two_matching_live_peers_initially_and_after_state_loss(agree, agreed_at):
     here = Among(1, 2, 3, 4)
     here.news(1, member(4, Rank.FAILED))
     for _ in range(2):
@@ -205,7 +207,7 @@ def test_a_host_is_in_sync_once_two_living_peers_agree_and_after_a_loss_once_two
 
 
 @pytest.mark.parametrize(("other", "after_a_loss"), [(Rank.FAILED, False), (Rank.LEFT, True)])
-def test_a_minute_alone_is_enough_but_after_a_loss_only_where_all_others_have_left(other, after_a_loss):
+def test_lone_host_with_lost_state_recovers_only_if_all_peers_have_left(other, after_a_loss):
     node = Among(disk=[member(1, other)]).node
     assert [node.in_sync(159.9), node.in_sync(160.0)] == [False, True]
     node.distrust("lost", 200.0)
@@ -226,13 +228,13 @@ def test_a_minute_alone_is_enough_but_after_a_loss_only_where_all_others_have_le
         ),
     ],
 )
-def test_news_that_only_this_host_can_have_written_shows_that_its_state_was_lost(item, lost):
+def test_unknown_own_record_from_a_peer_raises_the_rollback_alarm(item, lost):
     here = Among(1)
     here.news(1, item)
     assert [alarm.kind.code for alarm in here.events(Alarm)] == ["rolled-back"] * lost
 
 
-def test_a_record_that_a_floor_makes_void_is_told_as_gone_and_is_no_news_afterwards():
+def test_record_below_the_sequence_floor_is_removed_and_not_gossiped_again():
     here, item = Among(1, 2, disk=[ended(1)]), underlay(1, 0)
     raised = replace(item, body=replace(item.body, floor=1))
     here.news(1, raised)

@@ -30,7 +30,7 @@ def question(here, n):
 
 
 # --- ring keys ----------------------------------------------------------------------------------------------
-def test_each_step_of_a_rotation_is_told_when_it_is_due_so_that_the_ring_gets_on_disk():
+def test_each_key_rotation_step_emits_a_keyring_event_on_time():
     here = Among()
     here.run(0.5)
     assert here.node.rotate(here.now, 77).version == Version(0, 77, host(0))
@@ -44,7 +44,7 @@ def test_each_step_of_a_rotation_is_told_when_it_is_due_so_that_the_ring_gets_on
         assert here.node.sealer.keyring.keys == keys
 
 
-def test_a_start_sends_with_the_key_that_the_record_on_disk_names():
+def test_startup_uses_the_ring_key_named_in_the_stored_record():
     maker = Among().node
     item = maker.rotate(100.0, 77)
     here = Among(disk=[item], ring=maker.sealer.keyring)
@@ -52,7 +52,7 @@ def test_a_start_sends_with_the_key_that_the_record_on_disk_names():
 
 
 @pytest.mark.parametrize(("peers", "at_once"), [((1,), 1), ((1, 2), 2), ((1, 2, 3), 2)])
-def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_times_a_second(peers, at_once):
+def test_new_key_is_requested_from_its_announcer_then_from_two_live_peers(peers, at_once):
     here = Among(*peers, disk=[member(4, Rank.LEFT)])
     maker = here.peer(1).keys
     assert here.news(1, maker.rotate(here.now, 77))[0] == (1, Type.KEY_ASK)
@@ -64,7 +64,7 @@ def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_time
     assert here.run(1) == []
 
 
-def test_asking_again_for_a_new_key_does_not_list_all_addresses_once_for_each_member():
+def test_key_request_retry_does_not_list_all_addresses_per_member():
     here = Among(*range(1, 50))
     here.news(1, here.peer(1).keys.rotate(here.now, 77))
     exchange = here.node.key_exchange
@@ -74,7 +74,7 @@ def test_asking_again_for_a_new_key_does_not_list_all_addresses_once_for_each_me
     assert listings.call_count <= 1 + len(asked)
 
 
-def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_greeted_under_it():
+def test_datagram_with_an_unknown_key_triggers_rate_limited_key_requests():
     here = Among(1, 2)
     peer = here.peer(2)
     peer.keys.rotate(0.0, 77)
@@ -86,7 +86,7 @@ def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_gr
     assert peer.sealer.open(peer.last[Type.HELLO], address(0), here.now).host == host(0)
 
 
-def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_answer_changes_nothing():
+def test_unanswered_hello_triggers_a_key_request_and_older_replies_are_ignored():
     here = Among(1, 2)
     here.run(0.25)
     for n in (1, 2):
@@ -99,13 +99,13 @@ def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_an
     assert (answer(here, 2), here.events(), here.node.ring.key) == ([], [], here.peer(1).keys.key)
 
 
-def test_a_host_that_has_left_is_not_asked():
+def test_key_is_not_requested_from_a_departed_host():
     here = Among(1)
     here.news(1, member(1, Rank.LEFT))
     assert here.news(1, here.peer(1).keys.rotate(here.now, 77)) == []
 
 
-def test_a_question_is_answered_where_it_came_from_if_this_host_has_a_newer_key():
+def test_key_request_is_answered_only_once_a_newer_key_is_stored():
     here = Among(1)
     assert (here.receive(1, question(here, 1)), here.events()) == ([], [])
     record = here.node.rotate(here.now, 77)
@@ -116,7 +116,7 @@ def test_a_question_is_answered_where_it_came_from_if_this_host_has_a_newer_key(
     assert here.peer(1).keys.key == here.node.ring.key
 
 
-def test_200_questions_a_second_are_looked_at_and_answers_always():
+def test_key_requests_are_limited_to_200_per_second_but_replies_are_not():
     here = Among()
     for datagram in [question(here, 1)] * 201 + [bytes([0x51, Type.JOIN_ASK]), bytes([0x51, Type.KEY_GIVE])]:
         assert here.receive(1, datagram) == []
@@ -124,7 +124,7 @@ def test_200_questions_a_second_are_looked_at_and_answers_always():
 
 
 @pytest.mark.parametrize("why_not", [None, Answer.USED_UP, Answer.EXPIRED])
-def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_not):
+def test_join_token_gets_the_ring_key_or_a_refusal_reason_from_the_seed(why_not):
     joining, seed = Among(ring=Keyring((INVITATION,))), Among()
     joining.node.use_seeds([address(1)])
     assert joining.run(1.25) == [(1, Type.HELLO), (1, Type.HELLO), (1, Type.JOIN_ASK)]
@@ -161,7 +161,7 @@ def test_a_replaced_token_is_not_presented_again_and_its_late_refusal_is_ignored
 
 
 # --- expulsions ---------------------------------------------------------------------------------------------
-def test_an_expelled_host_is_told_so_once_and_has_left_whatever_is_heard_of_it():
+def test_expelled_host_is_notified_once_and_cannot_rejoin():
     here = Among(1, 2)
     signed = here.peer(1).keys.authority.sign(expulsion(2))
     assert here.news(1, signed) == [(2, News((signed,)))]
@@ -177,7 +177,7 @@ def test_an_expelled_host_is_told_so_once_and_has_left_whatever_is_heard_of_it()
 
 
 @pytest.mark.parametrize("operator", [OPERATORS_KEY, b"x" * 32], ids=["the same operator", "another"])
-def test_an_expulsion_holds_after_a_restart(operator):
+def test_expulsion_persists_across_a_restart(operator):
     here = Among(1, 2, disk=[expulsion(2), expulsion(3, 2)], operator=lambda: operator)
     assert here.node.sealer.expelled == {host(2), host(3)}
     assert (here.node.swim.members[host(2)].state, here.node.sealer.session_of(host(2))) == ("left", None)
@@ -188,14 +188,14 @@ def test_an_expulsion_holds_after_a_restart(operator):
 @pytest.mark.parametrize(
     "item", [expulsion(0), Item(Kind.FORGOTTEN, host(2), Version(0, 1, b""), Forgotten("h", "by"))]
 )
-def test_a_host_shuts_out_neither_itself_nor_one_that_is_only_forgotten(item):
+def test_host_blocks_neither_itself_nor_a_merely_forgotten_host(item):
     here = Among(1, 2)
     here.news(1, item)
     assert here.store.lookup(item.key).version == item.version
     assert not here.node.sealer.expelled
 
 
-def test_records_that_count_expulsions_without_the_operators_signature_are_neither_stored_nor_passed_on():
+def test_expulsion_and_key_records_without_the_operator_signature_are_dropped():
     here = Among(1, 2)
     key = replace(here.peer(1).keys.rotate(here.now, 77), version=Version(1, 77, host(1)))
     miscounted = replace(expulsion(2), body=replace(expulsion(2).body, number=0))
@@ -204,7 +204,7 @@ def test_records_that_count_expulsions_without_the_operators_signature_are_neith
 
 
 @pytest.mark.parametrize(("other", "wait_s"), [(host(1), 2), (b"\1" * 16, 12)], ids=["lowest id", "second"])
-def test_hosts_take_turns_to_make_the_key_that_has_not_followed_an_expulsion(other, wait_s):
+def test_missing_key_rotation_after_an_expulsion_is_staggered_by_host_id(other, wait_s):
     node = Among(disk=[replace(member(1), id=other)]).node
     assert not any(node.ring_key_due(now) for now in (100.0, 105.0))
     for number, now in ((1, 110.0), (2, 130.0)):

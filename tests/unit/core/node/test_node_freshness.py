@@ -21,7 +21,7 @@ def awaited(among):
 
 
 @pytest.mark.parametrize("members", [1025, 10_000])
-def test_a_rebooted_host_of_a_large_cluster_still_waits_after_a_restart(members):
+def test_pending_post_reboot_sync_in_a_large_cluster_survives_a_daemon_restart(members):
     records = [absent_member(number) for number in range(members)]
     before = rebooted(disk=records)
     # The previous release applies the same limits to a record on disk as ``decode_item``.
@@ -30,7 +30,7 @@ def test_a_rebooted_host_of_a_large_cluster_still_waits_after_a_restart(members)
     assert awaited(after) == awaited(before) != []
 
 
-def test_the_only_two_live_members_among_many_failed_ones_end_the_wait():
+def test_post_reboot_sync_completes_with_two_live_members_among_thousands_failed():
     failed = [absent_member(number, Rank.FAILED) for number in range(3000)]
     one, other = absent_member(3000), absent_member(3001)
     among = rebooted(disk=[*failed, one, other])
@@ -40,7 +40,7 @@ def test_the_only_two_live_members_among_many_failed_ones_end_the_wait():
     assert not awaited(among)
 
 
-def test_hosts_that_join_a_large_cluster_after_the_reboot_do_not_end_the_wait():
+def test_newly_joined_hosts_do_not_complete_the_post_reboot_sync():
     among = rebooted(disk=[absent_member(number) for number in range(3000)])
     for newcomer in (1, 2):
         among.node.merge(member(newcomer), None, among.now)
@@ -48,6 +48,6 @@ def test_hosts_that_join_a_large_cluster_after_the_reboot_do_not_end_the_wait():
     assert awaited(among)
 
 
-def test_a_rebooted_host_turns_first_to_the_members_after_its_own_id():
+def test_rebooted_host_syncs_first_with_the_members_after_its_own_id():
     below = [absent_member(number) for number in range(5)]
     assert awaited(rebooted(1, 2, disk=below))[:2] == [host(1), host(2)]

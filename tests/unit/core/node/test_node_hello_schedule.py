@@ -34,7 +34,7 @@ def run(made, known, until):
         made.tick(known, now)
 
 
-def test_a_host_that_is_alone_greets_its_seeds_and_all_it_knows_every_second():
+def test_isolated_host_sends_hellos_to_seeds_and_known_members_every_second():
     made, greeted = greetings(SEED, OWN)
     known = members(OWN="alive", MEMBER="failed", NEW="left")
     run(made, known, 3.0)
@@ -42,7 +42,7 @@ def test_a_host_that_is_alone_greets_its_seeds_and_all_it_knows_every_second():
     assert all({now for now, to in greeted if to == SEED} >= {0.0, second} for second in (1.0, 2.0, 3.0))
 
 
-def test_an_unanswered_hello_is_sent_again_ever_later_and_an_answered_one_is_not():
+def test_hello_is_retried_with_backoff_until_answered():
     made, greeted = greetings()
     known = members(OWN="alive")
     run(made, known, 1.0)
@@ -56,7 +56,7 @@ def test_an_unanswered_hello_is_sent_again_ever_later_and_an_answered_one_is_not
     assert greeted[-1] == (9.5, NEW)
 
 
-def test_beside_living_members_only_seeds_that_are_strangers_are_greeted():
+def test_connected_host_sends_hellos_only_to_seeds_that_are_not_members():
     made, greeted = greetings(SEED, NEW)
     known = members(OWN="alive", SEED="alive", MEMBER="failed")
     made.tick(known, 0.0)
@@ -67,20 +67,20 @@ def test_beside_living_members_only_seeds_that_are_strangers_are_greeted():
 
 
 @pytest.mark.parametrize("private", [MEMBER, OWN], ids=["another address", "the same address"])
-def test_a_live_member_behind_nat_is_not_greeted_at_its_public_address(private):
+def test_live_nat_member_gets_no_periodic_hellos_at_its_public_address(private):
     made, greeted = greetings(SEED, address_of=lambda _: SEED)
     run(made, {"home": SimpleNamespace(address=private, state="alive")}, 25.0)
     assert [now for now, _ in greeted if now > 5] == []
 
 
-def test_a_start_greets_all_members_once_and_a_strange_seed_every_ten_seconds():
+def test_members_get_one_startup_hello_and_unknown_seeds_one_every_ten_seconds():
     made, greeted = greetings(NEW)
     for now in range(22):
         made.join(members(OWN="alive", MEMBER="alive"), now)
     assert greeted == [(0, NEW), (0, MEMBER), (1, NEW), (11, NEW), (21, NEW)]
 
 
-def test_a_change_of_members_brings_the_next_look_forward_and_never_puts_it_off():
+def test_membership_change_advances_the_next_hello_round_and_never_delays_it():
     made, _ = greetings()
     run(made, members(MEMBER="alive"), 3.0)
     for now in (3.0, 3.5):
@@ -88,7 +88,7 @@ def test_a_change_of_members_brings_the_next_look_forward_and_never_puts_it_off(
         assert made.deadline() == 4.0
 
 
-def test_an_address_is_greeted_five_times_a_second_at_most_retries_included():
+def test_hellos_are_limited_to_five_per_second_per_address():
     made, greeted = greetings()
     for now in (0.0, 0.19, 0.2):
         made.greet(NEW, now)
@@ -97,7 +97,7 @@ def test_an_address_is_greeted_five_times_a_second_at_most_retries_included():
     assert [now for now, _ in greeted] == [0.0, 0.2, 0.4]
 
 
-def test_of_many_seeds_64_are_greeted_at_once_and_others_the_next_time():
+def test_each_hello_round_contacts_a_different_sample_of_64_seeds():
     made, greeted = greetings(*[Address("192.0.2.9", port) for port in range(1, 101)] * 2)
     for now in (0.0, 1.0):
         made.join({}, now)
@@ -105,7 +105,7 @@ def test_of_many_seeds_64_are_greeted_at_once_and_others_the_next_time():
     assert len({address for _, address in greeted}) > 64
 
 
-def test_a_seed_is_greeted_in_the_first_round_although_thousands_of_members_are_known():
+def test_first_hello_round_includes_the_seed_despite_thousands_of_members():
     made, greeted = greetings(SEED)
     known = {
         port: SimpleNamespace(address=Address("192.0.2.9", port), state="failed") for port in range(5000)
@@ -115,7 +115,7 @@ def test_a_seed_is_greeted_in_the_first_round_although_thousands_of_members_are_
     assert len(greeted) == 64
 
 
-def test_each_address_is_greeted_again_at_its_own_time():
+def test_each_address_has_its_own_hello_retry_timer():
     made, greeted = greetings()
     made.tick({}, 0.0)
     made.greet(NEW, 0.0)

@@ -34,7 +34,7 @@ def items_of(sent, host):
     ]
 
 
-def test_urgent_messages_go_first_and_share_a_datagram_with_news():
+def test_urgent_messages_precede_updates_in_the_same_datagram():
     outbox = Outbox(0.0)
     outbox.news([A], encode_item(item(1)), own=True)
     outbox.urgent(A, encode_message(Nack(nonce=5)))
@@ -45,14 +45,14 @@ def test_urgent_messages_go_first_and_share_a_datagram_with_news():
     assert isinstance(messages[1], News)
 
 
-def test_own_news_of_all_hosts_goes_before_anybodys_relayed_news():
+def test_own_updates_are_sent_before_forwarded_updates():
     outbox = Outbox(0.0)
     outbox.news([A], encode_item(item(1)), own=False)
     outbox.news([B], encode_item(item(2)), own=True)
     assert [to for to, _ in outbox.pack(0.0)] == [B, A]
 
 
-def test_a_burst_is_packed_into_full_datagrams_that_fit():
+def test_update_burst_is_packed_into_full_datagrams_within_the_size_limit():
     outbox = Outbox(0.0)
     for number in range(100):
         outbox.news([A], encode_item(item(number)), own=True)
@@ -63,7 +63,7 @@ def test_a_burst_is_packed_into_full_datagrams_that_fit():
     assert len(sent) <= math.ceil(100 / ((PLAINTEXT_MAX_BYTES - 32) // size))
 
 
-def test_pacing_holds_back_and_loses_nothing():
+def test_pacing_delays_updates_but_drops_none():
     outbox = Outbox(0.0)
     encoded = encode_item(item(1))
     count = 2 * NEWS_BURST_BYTES // len(encoded)
@@ -105,7 +105,7 @@ def test_urgent_messages_are_not_paced():
         ((), (1,) * 257, [256, 1]),
     ],
 )
-def test_a_datagram_takes_1176_bytes_or_256_items_and_a_larger_part_goes_alone(urgent, news, datagrams):
+def test_datagram_holds_1176_bytes_or_256_records_or_one_larger_message(urgent, news, datagrams):
     outbox = Outbox(0.0)
     for size in urgent:
         outbox.urgent(A, b"x" * size)
@@ -114,7 +114,7 @@ def test_a_datagram_takes_1176_bytes_or_256_items_and_a_larger_part_goes_alone(u
     assert [plaintext.count(b"x") for _, plaintext in outbox.pack(0.0)] == datagrams
 
 
-def test_news_leaves_at_8_mb_a_second_after_a_burst_of_1_mb_however_long_the_quiet_was():
+def test_updates_are_paced_at_8_mb_per_second_after_a_1_mb_burst():
     outbox = Outbox(0.0)
     outbox.news([A] * 1000, bytes(1000), own=True)
     outbox.news([B] * 1000, bytes(1000), own=False)
@@ -127,14 +127,14 @@ def test_news_leaves_at_8_mb_a_second_after_a_burst_of_1_mb_however_long_the_qui
     assert waiting(outbox) == 500
 
 
-def test_the_next_turn_is_a_millisecond_after_the_overdraft_is_made_up():
+def test_sending_resumes_a_millisecond_after_the_rate_budget_recovers():
     outbox = Outbox(5.0)
     outbox.news([A, B], bytes(1_080_000), own=True)
     outbox.pack(5.0)
     assert outbox.deadline() == pytest.approx(5.011)
 
 
-def test_nothing_is_due_once_all_hosts_have_got_theirs():
+def test_drained_outbox_has_no_deadline():
     outbox = Outbox(0.0)
     outbox.news([A, B], b"x", own=True)
     assert ([to for to, _ in outbox.pack(0.0)], outbox.deadline()) == ([A, B], math.inf)

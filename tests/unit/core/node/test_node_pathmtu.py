@@ -68,14 +68,14 @@ class Wire:
         return sizes
 
 
-def test_nothing_is_sent_before_the_underlay_is_known():
+def test_no_probe_is_sent_until_the_underlay_mtu_is_known():
     wire = Wire(PEER, mine=0)
     wire.run(100)
     assert wire.sent == []
     assert math.isinf(wire.paths.deadline())
 
 
-def test_a_path_that_carries_everything_costs_one_packet_a_period():
+def test_full_mtu_path_costs_one_probe_per_period():
     wire = Wire(PEER)
     wire.run(1.0)
     assert (wire.mtu(), wire.sizes()) == (1500, [1500])
@@ -85,7 +85,7 @@ def test_a_path_that_carries_everything_costs_one_packet_a_period():
 
 
 @given(st.integers(MTU_MIN_V4, 9000), st.integers(MTU_MIN_V4, 9000))
-def test_whatever_the_path_carries_is_found_to_the_byte(mine, carries):
+def test_path_mtu_is_found_to_the_exact_byte(mine, carries):
     wire = Wire(PEER, mine=mine)
     wire.carries[PEER] = carries
     wire.run(SEARCH_S)
@@ -93,7 +93,7 @@ def test_whatever_the_path_carries_is_found_to_the_byte(mine, carries):
     assert max(wire.sizes()) == mine
 
 
-def test_no_more_is_tried_than_the_peer_says_that_it_has():
+def test_probe_size_never_exceeds_the_peers_underlay_mtu():
     wire = Wire(PEER, mine=9000)
     wire.carries[PEER] = 1500
     wire.paths.set_peer_underlay(PEER, 1500, wire.now)
@@ -102,7 +102,7 @@ def test_no_more_is_tried_than_the_peer_says_that_it_has():
     assert wire.paths.paths[PEER].tried == 1500
 
 
-def test_a_path_that_narrows_without_a_sign_is_noticed_within_a_period_and_a_search():
+def test_silent_path_mtu_change_is_detected_by_periodic_probes():
     wire = Wire(PEER, OTHER)
     wire.run(WIDE_AGAIN_S)
     wire.carries[PEER] = 1400
@@ -113,7 +113,7 @@ def test_a_path_that_narrows_without_a_sign_is_noticed_within_a_period_and_a_sea
     assert wire.mtu() == 1500
 
 
-def test_a_path_known_to_be_narrow_is_not_searched_again():
+def test_known_low_path_mtu_is_verified_without_a_full_search():
     wire = Wire(PEER)
     wire.carries[PEER] = 1234
     wire.run(SEARCH_S)
@@ -125,7 +125,7 @@ def test_a_path_known_to_be_narrow_is_not_searched_again():
     assert len(again) <= 2 * (3 * MTU_PROBE_TRIES + 2)
 
 
-def test_a_narrow_path_is_tested_for_fragments_again_and_again():
+def test_low_mtu_path_is_periodically_retested_for_fragment_support():
     wire = Wire(PEER)
     wire.carries[PEER] = 1400
     for wire.fragments, seconds in ((False, 2 * SEARCH_S), (True, 3 * SPOT_CHECK_S), (False, WIDE_AGAIN_S)):
@@ -135,7 +135,7 @@ def test_a_narrow_path_is_tested_for_fragments_again_and_again():
 
 @pytest.mark.parametrize("fragments", [True, False])
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_dsl_line_costs_little_and_all_its_paths_follow_when_it_widens(count, fragments):
+def test_dsl_paths_need_few_probes_and_all_recover_when_the_mtu_rises(count, fragments):
     wire = Wire(*(bytes([number]) * 16 for number in range(count)))
     wire.carries, wire.fragments = dict.fromkeys(wire.carries, 1492), fragments
     wire.run(60)
@@ -150,7 +150,7 @@ def test_a_dsl_line_costs_little_and_all_its_paths_follow_when_it_widens(count, 
     assert {*wire.sizes()} == {1500}
 
 
-def test_a_failed_peer_gets_no_spot_checks():
+def test_failed_peer_gets_no_periodic_mtu_checks():
     wire = Wire(PEER)
     wire.carries[PEER] = 1492
     wire.run(60)
@@ -161,7 +161,7 @@ def test_a_failed_peer_gets_no_spot_checks():
 
 
 @pytest.mark.parametrize(("answer_s", "tries"), [(0.0, 3), (0.8, 1)], ids=["new peer", "known distance"])
-def test_a_long_path_is_measured_too(answer_s, tries):
+def test_mtu_of_a_high_latency_path_is_measured(answer_s, tries):
     wire = Wire(PEER)
     wire.answer_s, sent = answer_s, []
     while (now := wire.paths.deadline()) < 0.8:
@@ -171,7 +171,7 @@ def test_a_long_path_is_measured_too(answer_s, tries):
     assert (wire.mtu(), len(sent)) == (1500, tries)
 
 
-def test_a_narrow_path_is_tried_again_soon_so_that_its_alarm_ends_when_it_is_mended():
+def test_low_mtu_path_is_reprobed_soon_to_detect_its_repair():
     wire = Wire(PEER)
     wire.carries[PEER] = 1400
     wire.run(SEARCH_S)
@@ -188,7 +188,7 @@ def test_a_narrow_path_is_tried_again_soon_so_that_its_alarm_ends_when_it_is_men
         lambda paths, now: paths.set_peer_underlay(PEER, 9000, now),
     ],
 )
-def test_a_change_has_the_path_measured_at_once(change):
+def test_address_or_underlay_change_triggers_immediate_mtu_measurement(change):
     wire = Wire(PEER)
     wire.run(1.0)
     wire.carries[PEER] = 1400
@@ -197,7 +197,7 @@ def test_a_change_has_the_path_measured_at_once(change):
     assert wire.mtu() == 1400
 
 
-def test_a_change_while_a_path_is_measured_has_it_measured_anew():
+def test_underlay_change_restarts_a_running_mtu_measurement():
     wire = Wire(PEER)
     wire.silent.add(PEER)
     wire.run(0.15)
@@ -208,7 +208,7 @@ def test_a_change_while_a_path_is_measured_has_it_measured_anew():
     assert (wire.sizes(), wire.paths.paths[PEER].tried) == ([1400], 1400)
 
 
-def test_a_peer_that_answers_nothing_says_nothing_about_its_path():
+def test_unresponsive_peer_does_not_change_the_known_path_mtu():
     wire = Wire(PEER)
     wire.silent.add(PEER)
     wire.run(SEARCH_S)
@@ -236,7 +236,7 @@ def test_periodic_probes_reach_every_peer_and_do_not_grow_with_the_cluster():
     assert counts[0] == counts[1]
 
 
-def test_the_path_to_a_peer_that_failed_before_its_turn_is_not_measured():
+def test_peer_that_fails_before_its_first_mtu_probe_is_not_probed():
     wire = Wire(PEER)
     wire.paths.remove(PEER)
     wire.run(SEARCH_S)
@@ -245,7 +245,7 @@ def test_the_path_to_a_peer_that_failed_before_its_turn_is_not_measured():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_path_that_loses_a_tenth_is_not_taken_for_a_narrow_one(seed):
+def test_ten_percent_packet_loss_is_not_mistaken_for_a_low_mtu(seed):
     wire = Wire(PEER, seed=seed)
     wire.lost = 0.1
     wire.run(100 * WIDE_AGAIN_S)
@@ -253,7 +253,7 @@ def test_a_path_that_loses_a_tenth_is_not_taken_for_a_narrow_one(seed):
     assert wire.changed == [PEER]
 
 
-def test_a_size_that_was_lost_by_chance_alone_is_tried_again_before_anybody_is_alarmed():
+def test_lost_probe_size_is_retried_before_a_low_mtu_is_reported():
     wire = Wire(PEER)
     wire.carries[PEER] = 1499
     while [size for _, _, size in wire.sent].count(1500) < MTU_PROBE_TRIES:
@@ -263,7 +263,7 @@ def test_a_size_that_was_lost_by_chance_alone_is_tried_again_before_anybody_is_a
     assert (wire.mtu(), wire.changed) == (1500, [PEER])
 
 
-def test_a_thousand_paths_are_begun_no_faster_than_the_gap_allows():
+def test_mtu_probes_to_a_thousand_peers_are_paced():
     peers = [n.to_bytes(16, "big") for n in range(1000)]
     wire = Wire(*peers)
     wire.run(1000 * MTU_PROBE_GAP_S + 1)
@@ -272,7 +272,7 @@ def test_a_thousand_paths_are_begun_no_faster_than_the_gap_allows():
     assert min(b - a for a, b in itertools.pairwise(times)) > 0.99 * MTU_PROBE_GAP_S
 
 
-def test_a_changed_underlay_is_measured_at_once():
+def test_local_underlay_mtu_change_triggers_immediate_measurement():
     wire = Wire(PEER)
     wire.run(1.0)
     wire.sizes()
@@ -282,7 +282,7 @@ def test_a_changed_underlay_is_measured_at_once():
     assert (wire.mtu(), wire.sizes()) == (1400, [1400])
 
 
-def test_a_late_or_foreign_answer_counts_for_nothing():
+def test_mtu_probe_reply_with_a_wrong_nonce_is_ignored():
     wire = Wire(PEER, OTHER)
     wire.silent |= {PEER, OTHER}
     wire.run(0.15)
@@ -292,7 +292,7 @@ def test_a_late_or_foreign_answer_counts_for_nothing():
     assert wire.mtu(peer) is None
 
 
-def test_a_path_that_somebody_asks_about_is_measured_first_and_what_it_carries_is_known_on_the_way():
+def test_requested_path_is_measured_first_and_reports_an_interim_mtu():
     wire = Wire(OTHER, PEER)
     wire.run(SEARCH_S)
     assert not wire.paths.measuring(PEER)
@@ -309,7 +309,7 @@ def test_a_path_that_somebody_asks_about_is_measured_first_and_what_it_carries_i
     assert wire.paths.carries(b"nobody") == 0
 
 
-def test_a_silent_peer_gets_three_probes_of_the_full_size_and_of_the_least_and_again_after_ten_seconds():
+def test_silent_peer_gets_three_full_and_three_minimum_probes_then_a_retry():
     wire = Wire(PEER)
     wire.silent.add(PEER)
     wire.run(12.1)
@@ -317,7 +317,7 @@ def test_a_silent_peer_gets_three_probes_of_the_full_size_and_of_the_least_and_a
     assert wire.sizes() == [1500] * 3 + [576] * 3 + [1500]
 
 
-def test_wide_paths_take_turns_in_ten_minutes_and_what_changes_nothing_hurries_none():
+def test_full_mtu_paths_are_reprobed_every_ten_minutes_despite_redundant_updates():
     wire = Wire(PEER, OTHER)
     wire.paths.set_peer_underlay(PEER, 1500, 0.0)
     wire.run(1.0)
@@ -334,7 +334,7 @@ def test_wide_paths_take_turns_in_ten_minutes_and_what_changes_nothing_hurries_n
 
 
 @pytest.mark.parametrize("after_s", [0.2, 3.0], ids=["while measured", "before the next try"])
-def test_a_peer_that_has_failed_is_probed_no_more_until_it_is_back(after_s):
+def test_failed_peer_is_not_probed_until_it_returns(after_s):
     wire = Wire(PEER)
     wire.silent.add(PEER)
     wire.run(after_s)
@@ -348,14 +348,14 @@ def test_a_peer_that_has_failed_is_probed_no_more_until_it_is_back(after_s):
 
 
 @pytest.mark.parametrize(("theirs", "sizes"), [(575, []), (576, [576])])
-def test_an_underlay_below_the_least_of_its_family_is_not_probed(theirs, sizes):
+def test_underlay_mtu_below_the_ip_minimum_is_not_probed(theirs, sizes):
     wire = Wire(PEER)
     wire.paths.set_peer_underlay(PEER, theirs, 0.0)
     wire.run(1.0)
     assert wire.sizes() == sizes
 
 
-def test_a_path_carries_what_was_known_until_the_full_size_counts_as_lost():
+def test_known_path_mtu_applies_until_full_size_probes_time_out():
     wire = Wire(PEER)
     wire.run(1.0)
     wire.silent.add(PEER)
@@ -366,7 +366,7 @@ def test_a_path_carries_what_was_known_until_the_full_size_counts_as_lost():
 
 
 @pytest.mark.parametrize("then", [1000, 1233, 1235, 1400])
-def test_a_narrow_path_that_changes_is_found_to_the_byte_again(then):
+def test_changed_low_path_mtu_is_measured_exactly_again(then):
     wire = Wire(PEER)
     for wire.carries[PEER] in (1234, then):
         wire.paths.measure(wire.now)
@@ -375,7 +375,7 @@ def test_a_narrow_path_that_changes_is_found_to_the_byte_again(then):
 
 
 @pytest.mark.parametrize("turn_s", [1.0, 8.0])
-def test_a_paths_turn_neither_restarts_its_round_nor_leaves_a_retry_behind(monkeypatch, turn_s):
+def test_periodic_mtu_check_neither_restarts_a_search_nor_leaves_a_retry(monkeypatch, turn_s):
     monkeypatch.setattr("meshd.core.node.pathmtu.WIDE_AGAIN_S", turn_s)
     monkeypatch.setattr("meshd.core.node.pathmtu.TURN_MIN_S", turn_s)
     wire = Wire(PEER)
@@ -387,7 +387,7 @@ def test_a_paths_turn_neither_restarts_its_round_nor_leaves_a_retry_behind(monke
     assert {round(at % turn_s, 3) for at, _, _ in wire.sent[6:]} == {0.1}
 
 
-def test_a_search_whose_answers_contradict_each_other_ends_without_a_result():
+def test_mtu_search_with_contradictory_replies_ends_without_a_result():
     wire = Wire(PEER)
     wire.carries[PEER] = 1037
     wire.run(1.8)
@@ -397,14 +397,14 @@ def test_a_search_whose_answers_contradict_each_other_ends_without_a_result():
     assert (wire.sizes()[-2:], wire.mtu(), wire.paths.measuring(PEER)) == ([1037, 1038], None, False)
 
 
-def test_each_answer_is_followed_by_the_next_size_at_once():
+def test_each_mtu_probe_reply_triggers_the_next_size_immediately():
     wire = Wire(PEER)
     wire.carries[PEER] = 1400
     wire.run(1.01)
     assert wire.sizes() == [1500] * 3 + [576, 1038, 1269, 1384, 1442]
 
 
-def test_paths_that_are_measured_side_by_side_keep_their_own_times():
+def test_concurrent_mtu_searches_have_independent_timers():
     paths, sent = Wire(PEER, OTHER).paths, []
     for _ in range(14):
         paths.tick(now := paths.deadline())

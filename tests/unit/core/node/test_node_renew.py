@@ -8,7 +8,7 @@ from meshd.model import Kind
 from tests.sim.world import cluster
 
 
-def test_nothing_leaves_in_the_session_before(seed):
+def test_no_datagram_of_the_old_session_is_sent_after_renewal(seed):
     world = cluster(seed, 4)
     node = world.hosts[1].node
     session = node.sealer.session
@@ -28,7 +28,7 @@ def test_nothing_leaves_in_the_session_before(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("count", [2, 9])
-def test_a_session_renewed_for_nothing_costs_nothing(seed, count):
+def test_unnecessary_session_renewal_causes_no_suspicion(seed, count):
     world = cluster(seed, count)
     host, began = world.hosts[0], world.now
     before = {other.n: other.node.swim.members[host.id].incarnation for other in world.hosts}

@@ -57,7 +57,7 @@ def ask(asker, asked, now=0.0, name="a"):
     return None if answer is None else said(asker.answered(answer, now))
 
 
-def test_a_new_key_is_read_at_once_then_sent_with_and_the_former_one_goes():
+def test_rotation_accepts_the_new_key_then_sends_with_it_then_drops_the_old_key():
     a = host("a")
     new = a.rotate(10.0, 1000)
     assert [key.id for key in a.ring(10.0).keys] == [1, new.body.key_id]
@@ -67,7 +67,7 @@ def test_a_new_key_is_read_at_once_then_sent_with_and_the_former_one_goes():
     assert [key.id for key in a.ring(a.deadline()).keys] == [new.body.key_id]
 
 
-def test_after_an_expulsion_the_former_key_is_gone_at_once():
+def test_rotation_after_an_expulsion_drops_the_old_key_immediately():
     a = host("a")
     expel(a, "c")
     new = a.rotate(10.0, 1000)
@@ -75,7 +75,7 @@ def test_after_an_expulsion_the_former_key_is_gone_at_once():
     assert [key.id for key in a.ring(10.0).keys] == [new.body.key_id]
 
 
-def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one_no_more():
+def test_peer_drops_the_old_key_on_receiving_the_post_expulsion_key():
     a, b = host("a"), host("b")
     for each in (a, b):
         expel(each, "c")
@@ -85,7 +85,7 @@ def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one
     assert b.ring(10.0).keys == a.ring(10.0).keys == (a.key,)
 
 
-def test_a_new_key_takes_the_place_of_the_former_one_also_from_a_host_whose_clock_is_behind():
+def test_new_key_wins_even_if_its_creators_clock_is_behind():
     a, b = host("a"), host("b")
     a.rotate(0.0, 5000)
     ask(b, a)
@@ -95,7 +95,7 @@ def test_a_new_key_takes_the_place_of_the_former_one_also_from_a_host_whose_cloc
     assert a.key == b.key
 
 
-def test_a_host_s_own_key_never_changes():
+def test_known_host_public_key_cannot_be_replaced():
     a, c = host("a"), host("c")
     a.remember_public_key(b"b" * 16, public_key(b"c" * 32))
     a.rotate(0.0, 1000)
@@ -113,12 +113,12 @@ def test_a_host_s_own_key_never_changes():
         (Version(2, 0, b""), Ed25519PrivateKey.from_private_bytes(b"x" * 32), False),
     ],
 )
-def test_a_version_counts_no_expulsions_that_the_operator_has_not_signed(version, signer, right):
+def test_key_version_that_counts_expulsions_requires_the_operator_signature(version, signer, right):
     assert host("a").is_version_signed(version, b"c" * 16, expelled("c", 2, signer).signature) is right
     assert not host("a").is_version_signed(Version(3, 0, b""), b"c" * 16, expelled("c", 2, signer).signature)
 
 
-def test_an_answer_counts_once_and_soon():
+def test_key_reply_is_accepted_once_and_within_five_seconds():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     late = a.asked(b.ask(b"a" * 16, 0.0), 0.0)
@@ -130,7 +130,7 @@ def test_an_answer_counts_once_and_soon():
         b.answered(answer, 15.0)
 
 
-def test_a_key_from_disk_is_recognised_by_its_record():
+def test_stored_ring_key_is_matched_to_its_record_after_a_restart():
     a = host("a")
     record = a.rotate(0.0, 1000)
     restarted = host("a", *a.ring(0.0).keys)
@@ -144,7 +144,7 @@ def test_a_key_from_disk_is_recognised_by_its_record():
     assert behind.due_to_ask(behind.deadline()) is True
 
 
-def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
+def test_join_token_is_exchanged_for_the_ring_key_unless_expired():
     a, joining = host("a"), host("d", RingKey(9, b"i" * 32))
     for why_not, answer in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
         datagram = joining.ask_to_join(joining.key, public_key(b"d" * 32), 0.0)
@@ -153,13 +153,13 @@ def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
     assert joining.ring(0.0).keys == (FIRST,)
 
 
-def test_a_refusal_carries_no_key():
+def test_join_refusal_contains_no_key():
     question = KeyRequest(bytes(16), Version(0, 0, b""), b"")
     answer, given = open_answer(b"i" * 32, host("a").answer(b"i" * 32, question, Answer.USED_UP, 0.0))
     assert (answer, given.key.secret) == (2, bytes(32))
 
 
-def test_a_token_does_not_take_a_member_back_to_an_older_key():
+def test_join_token_does_not_downgrade_a_member_to_an_older_key():
     a, b, token = host("a"), host("b"), RingKey(9, b"i" * 32)
     a.rotate(0.0, 1000)
     newest, question = a.key, open_request(token.secret, a.ask_to_join(token, b"", 0.0))
@@ -167,12 +167,12 @@ def test_a_token_does_not_take_a_member_back_to_an_older_key():
     assert a.key == newest
 
 
-def test_the_hash_of_a_ring_key_is_not_the_key():
+def test_ring_key_hash_depends_on_the_secret_without_exposing_it():
     assert check(FIRST) != check(RingKey(1, b"l" * 32))
     assert check(FIRST) not in FIRST.secret
 
 
-def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_heard():
+def test_ring_key_record_is_stable_across_releases_and_expulsion_order():
     assert check(FIRST).hex() == "25d3df2ec35f352c"
     for order in ("bcd", "dcb"):
         a = host("a")
@@ -186,7 +186,7 @@ def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_h
         assert made.key == (Kind.RING_KEY, bytes(16))
 
 
-def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after_an_expulsion():
+def test_new_key_version_exceeds_all_known_versions_and_restarts_after_an_expulsion():
     a, b = host("a"), host("b")
     for record in reversed([a.rotate(0.0, 4000), a.rotate(0.0, 5000)]):
         b.note_key_record(record.version, record.body, 0.0)
@@ -195,7 +195,7 @@ def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after
     assert b.rotate(0.0, 1000).version == Version(1, 1000, b"b" * 16)
 
 
-def test_a_new_key_gets_no_id_that_is_on_the_ring():
+def test_new_key_id_differs_from_all_ids_in_the_keyring():
     drawn = iter([b"\0\1", b"\0\2", b"\0\3", b"n" * 32])
     ring = Keyring((FIRST, RingKey(2, b"l" * 32)))
     a = Keys(b"a" * 16, Trust(b"a" * 32, CLUSTER, list), ring, lambda _: next(drawn))
@@ -204,7 +204,7 @@ def test_a_new_key_gets_no_id_that_is_on_the_ring():
     assert a.key == RingKey(3, b"n" * 32)
 
 
-def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made():
+def test_up_to_16_keys_stay_accepted_for_a_minute_after_replacement():
     a, made = host("a"), []
     for now in range(20):
         a.rotate(now, 1000)
@@ -213,7 +213,7 @@ def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made()
     assert a.ring(78.0).keys == tuple(made[:2])
 
 
-def test_the_record_of_its_own_key_or_an_older_one_changes_nothing():
+def test_record_of_the_current_or_an_older_key_is_ignored():
     a = host("a")
     for record in (host("b").rotate(0.0, 999), a.rotate(0.0, 1000)):
         assert a.note_key_record(record.version, record.body, 0.0) is False
@@ -225,7 +225,7 @@ def test_a_key_is_not_recognised_by_its_id_alone():
     assert host("b", RingKey(record.body.key_id, b"x" * 32)).note_key_record(record.version, record.body, 0.0)
 
 
-def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_obeys_that_operator():
+def test_post_expulsion_key_from_disk_is_accepted_only_under_the_same_operator():
     a = host("a")
     expel(a, "d")
     record = a.rotate(0.0, 1000)
@@ -236,7 +236,7 @@ def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_ob
     assert (ask(c, restarted), c.key) == (None, FIRST)
 
 
-def test_a_host_asks_on_until_it_has_the_key_on_record():
+def test_key_requests_repeat_until_the_recorded_key_arrives():
     a, b, c = map(host, NAMES)
     a.rotate(0.0, 1000)
     record = c.rotate(0.0, 2000)
@@ -247,7 +247,7 @@ def test_a_host_asks_on_until_it_has_the_key_on_record():
     assert not b.due_to_ask(100.0)
 
 
-def test_the_same_key_given_twice_is_taken_once():
+def test_duplicate_key_reply_is_ignored():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
@@ -256,7 +256,7 @@ def test_the_same_key_given_twice_is_taken_once():
     assert [said(b.answered(answer, 0.0)) for answer in answers] == [Answer.GIVEN, None]
 
 
-def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
+def test_key_is_requested_only_from_other_hosts_with_a_known_public_key():
     a = host("a")
     a.remember_public_key(b"d" * 16, b"")
     assert a.ask(b"d" * 16, 0.0) is a.ask(b"a" * 16, 0.0) is None
@@ -264,7 +264,7 @@ def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
     assert a.ask(b"d" * 16, 0.0)
 
 
-def test_the_last_256_questions_are_open():
+def test_only_the_last_256_key_requests_stay_pending():
     a, joining = host("a"), host("d")
     asked = [joining.ask_to_join(FIRST, b"", 0.0) for _ in range(257)]
     assert len({datagram[12:24] for datagram in asked}) == 257, "each has its own nonce"
@@ -276,7 +276,7 @@ def test_the_last_256_questions_are_open():
     assert said(joining.answered(second, 0.0)) is Answer.IN_USE
 
 
-def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
+def test_received_key_is_used_immediately_if_its_sender_already_uses_it():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     assert a.ring(100.0).keys == (a.key,)
@@ -285,7 +285,7 @@ def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
 
 
 @pytest.mark.parametrize("public", [b"short", bytes(32)], ids=["short", "of low order"])
-def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
+def test_member_with_an_invalid_public_key_is_excluded_from_key_exchange(public):
     a = host("a")
     a.remember_public_key(b"d" * 16, public)
     assert a.ask(b"d" * 16, 0.0) is None
@@ -293,7 +293,7 @@ def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
         a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
 
 
-def test_an_answer_that_this_version_does_not_know_brings_no_key():
+def test_key_reply_with_an_unknown_status_is_ignored():
     joining, given = host("d"), VersionedKey(Version(0, 0, b""), RingKey(0, bytes(32)))
     question = open_request(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
     assert joining.answered(seal_answer(FIRST.secret, question, 200, given, bytes(12)), 0.0) is None

@@ -19,7 +19,7 @@ def among_hidden(*peers):
         return Among(1, disk=map(behind_nat, peers))
 
 
-def test_an_address_is_elsewhere_only_while_a_hidden_host_has_it():
+def test_address_counts_as_off_site_only_while_a_nat_host_has_it():
     here = among_hidden(2)
     routes = here.node.routes
     assert (routes.is_elsewhere(address(1)), routes.is_elsewhere(address(2))) == (False, True)
@@ -28,7 +28,7 @@ def test_an_address_is_elsewhere_only_while_a_hidden_host_has_it():
     assert routes.is_elsewhere(Address(address(2).host, 9))
 
 
-def test_asking_whether_an_address_is_elsewhere_visits_no_member():
+def test_off_site_address_lookup_does_not_scan_the_members():
     routes = among_hidden(*range(2, 50)).node.routes
     with mock.patch.object(Address, "unpack") as unpack:
         assert not routes.is_elsewhere(address(1))

@@ -52,21 +52,21 @@ contents = st.dictionaries(st.integers(0, 65535), st.integers(1, 3), max_size=80
 
 
 @given(contents, contents)
-def test_both_ends_hold_the_union_of_the_newer(left, right):
+def test_sync_leaves_both_hosts_with_the_newest_version_of_every_record(left, right):
     a, b = filled(left), filled(right)
     run(a, b)
     expected = {n: max(left.get(n, 0), right.get(n, 0)) for n in {*left, *right}}
     assert a.digest == b.digest == filled(expected).digest
 
 
-def test_thousands_of_items_go_to_an_empty_host_in_pages():
+def test_thousands_of_records_sync_to_an_empty_host_in_pages():
     full = filled(dict.fromkeys(range(5000), 1))
     empty = filled({})
     assert run(empty, full) > 50
     assert empty.digest == full.digest
 
 
-def test_a_store_that_grows_during_its_sync_does_not_break_it():
+def test_sync_completes_although_the_store_grows_meanwhile():
     a, b = filled({}), filled(dict.fromkeys(range(3), 1))
     opener, answerer = session(a), session(b)
     queue = [(answerer, opener, message) for message in opener.open()]
@@ -79,7 +79,7 @@ def test_a_store_that_grows_during_its_sync_does_not_break_it():
     assert a.digest == b.digest
 
 
-def test_a_peer_that_repeats_itself_is_answered_once():
+def test_duplicate_sync_messages_are_answered_once():
     opener = session(filled(dict.fromkeys(range(5), 1)))
     opener.open()
     list(opener.receive(SyncOpen(1, bytes(16))))
@@ -91,7 +91,7 @@ def test_a_peer_that_repeats_itself_is_answered_once():
     assert want.keys == (theirs.key,)
 
 
-def test_equal_ends_exchange_no_item():
+def test_sync_of_equal_stores_transfers_no_records():
     same = dict.fromkeys(range(3000), 1)
     assert run(filled(same), filled(same)) < 12
 
@@ -100,12 +100,12 @@ def test_equal_ends_exchange_no_item():
     "first",
     [Done(), News(items=()), Want(keys=()), StreamPing(nonce=1), SyncOpen(buckets=3, digest=bytes(16))],
 )
-def test_a_message_out_of_turn_or_a_crooked_count_ends_the_session(first):
+def test_invalid_first_message_aborts_the_sync(first):
     with pytest.raises(WireError):
         list(session(filled({})).receive(first))
 
 
-def test_one_sync_with_a_peer_is_wanted_at_a_time_and_the_next_as_soon_as_it_has_ended():
+def test_only_one_sync_per_peer_runs_at_a_time():
     world = cluster(1, 2)
     node, peer = world.hosts[0].node, world.hosts[1].id
     for ok in (False, True, True):
@@ -116,7 +116,7 @@ def test_one_sync_with_a_peer_is_wanted_at_a_time_and_the_next_as_soon_as_it_has
         node.sync_ended(peer, ok, world.now)
 
 
-def test_a_long_answer_is_cut_into_equal_pages():
+def test_large_sync_reply_is_split_into_equal_pages():
     facts = HostFacts("h" * 60, bytes(4), 4789, 1500, routes=("10.0.0.0/24",) * 60)
     items = [Item(Kind.HOST, n.to_bytes(16, "big"), Version(0, 0, PEER), facts) for n in range(500)]
     cut = [page.items for page in pages(items)]
@@ -139,7 +139,7 @@ def test_a_long_answer_is_cut_into_equal_pages():
         (True, [Done()], Want(())),
     ],
 )
-def test_a_message_of_another_count_phase_or_side_ends_the_session(opens, before, message):
+def test_message_with_wrong_bucket_count_phase_or_role_aborts_the_sync(opens, before, message):
     end = session(filled({}))
     if opens:
         end.open()
@@ -150,7 +150,7 @@ def test_a_message_of_another_count_phase_or_side_ends_the_session(opens, before
     assert (caught.value.reason, end.finished) == ("out-of-turn", False)
 
 
-def test_the_opener_answers_all_pages_of_stamps_at_their_end():
+def test_sync_initiator_replies_only_after_the_last_page_of_versions():
     opener, theirs = session(filled({1: 1, 65535: 1})), (item(2, 1), item(65534, 1))
     opener.open()
     list(opener.receive(SyncOpen(2, bytes(16))))
@@ -163,7 +163,7 @@ def test_the_opener_answers_all_pages_of_stamps_at_their_end():
     ]
 
 
-def test_the_responder_answers_all_pages_of_a_phase_at_its_end():
+def test_sync_responder_replies_only_at_the_end_of_each_phase():
     low, high, store = item(1, 1), item(65535, 1), filled({1: 1, 65535: 1})
     end = session(store)
     stamps = tuple(Stamp(each.kind, each.id, each.version) for each in (low, high))
@@ -193,11 +193,11 @@ def test_the_responder_answers_all_pages_of_a_phase_at_its_end():
         ([40000, 50], [1, 1]),
     ],
 )
-def test_a_page_has_256_items_or_32_kib_and_is_never_empty(sizes, counts):
+def test_sync_page_holds_up_to_256_records_or_32_kib_and_is_never_empty(sizes, counts):
     items = [Item(9, PEER, Version(0, 0, b""), Opaque(pack(bytes(size - 47)))) for size in sizes]
     assert [len(page.items) for page in pages(items)] == counts
 
 
-def test_keys_are_asked_for_512_at_a_time():
+def test_records_are_requested_in_batches_of_512():
     keys = tuple(item(number, 1).key for number in range(600))
     assert list(wants(keys)) == [Want(keys[:512]), Want(keys[512:])]

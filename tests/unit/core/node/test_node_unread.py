@@ -18,9 +18,7 @@ from tests.sim.world import cluster
     ],
     ids=["news", "ack", "nack", "indirect ack", "probe's ack"],
 )
-def test_two_hosts_that_answer_by_stream_alone_renew_the_session_unless_another_answered_a_datagram(
-    between, renewed
-):
+def test_two_tcp_only_peers_trigger_session_renewal_unless_another_answers_over_udp(between, renewed):
     world = cluster(1, 4)
     node, (first, second, third) = world.hosts[0].node, [host.id for host in world.hosts[1:]]
     node.take_events()

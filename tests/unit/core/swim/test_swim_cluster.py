@@ -26,7 +26,7 @@ DETECTED_S = 2 * PROBE_PERIOD_S + SUSPICION_MAX_S + 0.1
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_without_faults_nobody_is_ever_suspected_and_all_are_probed_once_a_period(seed):
+def test_healthy_members_are_probed_once_per_period_and_never_suspected(seed):
     net = Net(5, seed=seed)
     net.run(60)
     assert not net.logged(MemberSuspect)
@@ -39,7 +39,7 @@ def test_without_faults_nobody_is_ever_suspected_and_all_are_probed_once_a_perio
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
-def test_a_crash_is_known_to_all_within_the_bound(seed, count):
+def test_all_hosts_detect_a_crash_within_the_time_limit(seed, count):
     net = Net(count, seed=seed)
     net.run(5.3)
     net.crash(1)
@@ -48,7 +48,7 @@ def test_a_crash_is_known_to_all_within_the_bound(seed, count):
     assert {e.id for _, _, e in net.logged(MemberFailed)} == {host_id(1)}
 
 
-def test_verdicts_of_several_accusers_are_one_record():
+def test_several_accusers_produce_an_identical_failure_record():
     net = Net(4)
     net.run(3)
     net.crash(1)
@@ -60,7 +60,7 @@ def test_verdicts_of_several_accusers_are_one_record():
     assert {repr(host.store[host_id(1)]) for host in net.hosts.values()} == {repr(verdicts[0])}
 
 
-def test_a_host_that_one_other_cannot_reach_is_saved_by_helpers():
+def test_indirect_probes_prevent_suspicion_when_one_link_is_cut():
     net = Net(4)
     net.cut |= {(0, 1), (1, 0)}
     net.streams = False
@@ -104,7 +104,7 @@ def test_a_link_to_a_host_that_then_fails_no_longer_counts_as_cut():
     assert [event.cut for _, n, event in net.logged(LinkCut) if n == 0] == [True, False]
 
 
-def test_a_short_interruption_a_crash_and_blocked_udp_are_no_cut_link():
+def test_brief_outage_crash_and_blocked_udp_are_not_reported_as_cut_links():
     net = Net(4)
     net.streams = False
     net.cut |= {(0, 1), (1, 0)}
@@ -118,7 +118,7 @@ def test_a_short_interruption_a_crash_and_blocked_udp_are_no_cut_link():
     assert not net.logged(LinkCut)
 
 
-def test_two_hosts_whose_udp_is_blocked_stay_alive_by_stream_and_show_it():
+def test_hosts_with_blocked_udp_stay_alive_over_tcp_and_are_marked_degraded():
     net = Net(2)
     net.cut |= {(0, 1), (1, 0)}
     net.run(30)
@@ -129,7 +129,7 @@ def test_two_hosts_whose_udp_is_blocked_stay_alive_by_stream_and_show_it():
     assert not any(m.degraded for host in net.hosts.values() for m in host.swim.members.values())
 
 
-def test_a_host_that_nobody_hears_for_a_while_refutes_when_it_is_heard_again():
+def test_briefly_isolated_host_refutes_its_suspicion():
     net = Net(5)
     net.streams = False
     net.run(3)
@@ -144,7 +144,7 @@ def test_a_host_that_nobody_hears_for_a_while_refutes_when_it_is_heard_again():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_healed_partition_merges_unaided_from_either_side(seed):
+def test_membership_converges_on_both_sides_after_a_partition_heals(seed):
     net = Net(5, seed=seed)
     net.streams = False
     net.run(3)
@@ -160,7 +160,7 @@ def test_a_healed_partition_merges_unaided_from_either_side(seed):
     assert len({repr(sorted(h.store.values(), key=repr)) for h in net.hosts.values()}) == 1
 
 
-def test_a_restarted_host_replaces_its_old_life_though_the_others_still_hold_it_dead():
+def test_restarted_host_overrides_its_failed_record():
     net = Net(4)
     net.run(2)
     old = net.crash(1)
@@ -172,7 +172,7 @@ def test_a_restarted_host_replaces_its_old_life_though_the_others_still_hold_it_
     assert not net.logged(Cloned)
 
 
-def test_a_restarted_host_without_memory_and_with_a_slow_clock_gets_back_by_views():
+def test_host_restarted_without_state_and_with_a_slow_clock_rejoins():
     net = Net(4)
     net.run(2)
     net.crash(1)
@@ -183,7 +183,7 @@ def test_a_restarted_host_without_memory_and_with_a_slow_clock_gets_back_by_view
     assert back.swim.incarnation > EPOCH
 
 
-def test_an_announced_restart_is_not_noticed_and_an_unfinished_one_is():
+def test_announced_restart_is_suspected_only_after_its_grace_period():
     net = Net(4)
     net.run(2)
     net.hosts[1].swim.restarting(net.now, RESTART_ANNOUNCED_S)
@@ -196,7 +196,7 @@ def test_an_announced_restart_is_not_noticed_and_an_unfinished_one_is():
     assert set(net.states(1).values()) == {"failed"}
 
 
-def test_a_leave_is_known_to_all_and_nobody_is_suspected_for_it():
+def test_leave_reaches_all_hosts_without_causing_suspicion():
     net = Net(4)
     net.run(2)
     net.hosts[1].swim.leave(net.now)
@@ -209,7 +209,7 @@ def test_a_leave_is_known_to_all_and_nobody_is_suspected_for_it():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_host_paused_for_long_accuses_nobody_when_it_wakes_and_is_taken_back(seed):
+def test_host_resuming_from_a_long_pause_suspects_no_peer_and_rejoins(seed):
     net = Net(5, seed=seed)
     net.streams = False
     net.run(3.5)
@@ -223,7 +223,7 @@ def test_a_host_paused_for_long_accuses_nobody_when_it_wakes_and_is_taken_back(s
     assert [n for _, n, _ in net.logged(SelfAccused)][:1] == [1]
 
 
-def test_a_short_pause_ends_without_a_verdict():
+def test_short_pause_does_not_mark_a_host_failed():
     net = Net(5)
     net.streams = False
     net.run(3.5)
@@ -233,7 +233,7 @@ def test_a_short_pause_ends_without_a_verdict():
     assert set(net.states(1).values()) == {"alive"}
 
 
-def test_two_processes_with_one_identity_are_both_told_and_do_not_storm():
+def test_cloned_identity_is_reported_without_a_refutation_storm():
     net = Net(3)
     net.run(2)
     twin = net.hosts[1]

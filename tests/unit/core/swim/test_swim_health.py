@@ -6,7 +6,7 @@ from meshd.core.swim.health import HEALTH_MAX, Health, failed_probe
 from meshd.core.swim.overload import Overload
 
 
-def test_the_score_stays_within_its_bounds():
+def test_local_health_score_stays_within_its_bounds():
     health = Health(Overload(()))
     health.adjust(-1)
     assert (health.score, health.scale) == (0, 1)
@@ -17,5 +17,5 @@ def test_the_score_stays_within_its_bounds():
 
 
 @pytest.mark.parametrize("helpers,nacks,points", [(0, 0, 1), (3, 3, 0), (3, 1, 2), (3, 0, 3), (1, 1, 0)])
-def test_a_failed_probe_costs_a_point_for_each_helper_that_was_silent(helpers, nacks, points):
+def test_failed_probe_costs_one_health_point_per_missing_nack(helpers, nacks, points):
     assert failed_probe(helpers, nacks) == points

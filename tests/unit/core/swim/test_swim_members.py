@@ -36,7 +36,7 @@ def holder():
 @pytest.mark.parametrize("claimed,held", list(itertools.product(Rank, Rank)))
 @pytest.mark.parametrize("incarnations", [(1, 1), (1, 2), (2, 1)])
 @pytest.mark.parametrize("lives", [(0, 0), (0, 1), (1, 0)])
-def test_of_two_claims_the_one_stands_that_the_store_keeps(claimed, held, incarnations, lives):
+def test_member_record_with_the_higher_version_wins(claimed, held, incarnations, lives):
     host = Driven()
     old = claim(ACCUSED, EPOCH + incarnations[1], held, lives[1])
     new = claim(ACCUSED, EPOCH + incarnations[0], claimed, lives[0])
@@ -46,7 +46,7 @@ def test_of_two_claims_the_one_stands_that_the_store_keeps(claimed, held, incarn
 
 
 @pytest.mark.parametrize("held", list(Rank))
-def test_a_suspicion_at_the_held_incarnation_stands_only_against_who_takes_part(held):
+def test_suspicion_at_the_current_incarnation_affects_only_alive_members(held):
     host = holder()
     host.observe(claim(ACCUSED, EPOCH, held))
     before = host.state(ACCUSED)
@@ -54,7 +54,7 @@ def test_a_suspicion_at_the_held_incarnation_stands_only_against_who_takes_part(
     assert host.state(ACCUSED) == ("suspect" if held == Rank.ALIVE else before)
 
 
-def test_alive_at_the_same_incarnation_does_not_clear_a_suspicion_and_a_higher_one_does():
+def test_only_a_higher_incarnation_clears_a_suspicion():
     host = holder()
     host.receive(2, suspect())
     assert host.state(ACCUSED) == "suspect"
@@ -67,14 +67,14 @@ def test_alive_at_the_same_incarnation_does_not_clear_a_suspicion_and_a_higher_o
     assert [e.was for e in host.happened(MemberAlive)] == ["suspect"]
 
 
-def test_the_same_alive_claim_twice_is_one_event():
+def test_duplicate_alive_claim_emits_one_event():
     host = Driven()
     host.observe(claim(ACCUSED))
     host.observe(claim(ACCUSED))
     assert [(e.id, e.was) for e in host.happened(MemberAlive)] == [(host_id(ACCUSED), "")]
 
 
-def test_changed_facts_are_a_change_and_not_a_second_arrival():
+def test_changed_member_details_emit_a_change_event_not_a_join():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH + 1, name="renamed"))
     assert [(e.facts.name, e.restarted) for e in host.happened(MemberChanged)] == [("renamed", False)]
@@ -83,7 +83,7 @@ def test_changed_facts_are_a_change_and_not_a_second_arrival():
     assert not host.happened(MemberAlive)
 
 
-def test_two_hosts_of_one_name_are_two_members():
+def test_hosts_with_the_same_name_are_separate_members():
     host = Driven()
     host.observe(claim(1, name="twin"))
     host.observe(claim(2, name="twin"))
@@ -91,7 +91,7 @@ def test_two_hosts_of_one_name_are_two_members():
     assert len(host.swim.alive_ids()) == 3
 
 
-def test_an_old_suspicion_is_ignored():
+def test_suspicion_of_an_older_incarnation_is_ignored():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH + 5))
     host.receive(2, suspect(incarnation=EPOCH + 4))
@@ -99,7 +99,7 @@ def test_an_old_suspicion_is_ignored():
     assert not host.flood
 
 
-def test_a_repeated_suspicion_is_not_passed_on_again():
+def test_duplicate_suspicion_is_not_forwarded_again():
     host = holder()
     host.receive(2, suspect(accuser=3))
     host.receive(3, suspect(accuser=3))
@@ -107,7 +107,7 @@ def test_a_repeated_suspicion_is_not_passed_on_again():
     assert len(host.happened(MemberSuspect)) == 1
 
 
-def test_each_confirmation_brings_the_verdict_forward():
+def test_each_additional_accuser_makes_a_suspect_fail_sooner():
     deadlines = []
     for accusers in ((2,), (2, 3), (2, 3, 4)):
         host = Driven(HOLDER, peers=(ACCUSED, 2, 3, 4))
@@ -125,7 +125,7 @@ def test_each_confirmation_brings_the_verdict_forward():
     assert len(set(deadlines)) == 3
 
 
-def test_a_failed_host_takes_part_no_longer_whether_it_was_suspect_or_not():
+def test_failed_host_leaves_the_live_member_list_until_it_returns():
     for doubts in (0, 1):
         host = holder()
         for _ in range(doubts):
@@ -137,7 +137,7 @@ def test_a_failed_host_takes_part_no_longer_whether_it_was_suspect_or_not():
         assert host.swim.alive_ids().count(host_id(ACCUSED)) == 1
 
 
-def test_a_suspicion_of_an_unknown_host_brings_the_claim_that_it_rests_on():
+def test_suspicion_of_an_unknown_host_creates_its_member_record():
     host = Driven(peers=OTHERS)
     host.receive(2, suspect())
     assert host.state(ACCUSED) == "suspect"
@@ -153,14 +153,14 @@ def test_a_suspicion_of_a_failed_or_left_host_changes_nothing():
         assert not host.flood
 
 
-def test_an_alive_claim_replayed_at_the_incarnation_of_a_verdict_does_not_revive():
+def test_replayed_alive_claim_does_not_revive_a_failed_member():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH, Rank.FAILED))
     host.observe(claim(ACCUSED, EPOCH))
     assert host.state(ACCUSED) == "failed"
 
 
-def test_an_old_failed_claim_is_ignored():
+def test_failure_claim_with_an_older_incarnation_is_ignored():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH + 1))
     host.observe(claim(ACCUSED, EPOCH, Rank.FAILED))
@@ -168,7 +168,7 @@ def test_an_old_failed_claim_is_ignored():
     assert not host.happened(MemberFailed)
 
 
-def test_dead_at_1_dead_at_10_alive_at_2_does_not_resurrect():
+def test_alive_claim_between_two_failed_incarnations_does_not_revive_a_member():
     host = Driven()
     host.observe(claim(ACCUSED, 1))
     host.observe(claim(ACCUSED, 1, Rank.FAILED))
@@ -179,7 +179,7 @@ def test_dead_at_1_dead_at_10_alive_at_2_does_not_resurrect():
     assert len(host.happened(MemberFailed)) == 1, "a higher verdict on a failed host is no second failure"
 
 
-def test_a_suspicion_at_a_higher_incarnation_counts_as_much_as_a_verdict():
+def test_suspicion_at_a_higher_incarnation_overrides_older_alive_and_failed_claims():
     host = Driven(peers=OTHERS)
     host.observe(claim(ACCUSED, 1))
     host.observe(claim(ACCUSED, 1, Rank.FAILED))
@@ -191,7 +191,7 @@ def test_a_suspicion_at_a_higher_incarnation_counts_as_much_as_a_verdict():
     assert claim(ACCUSED, 10, Rank.FAILED) in host.items
 
 
-def test_a_late_failed_claim_does_not_beat_a_restarted_host():
+def test_stale_failure_claim_does_not_affect_a_restarted_host():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH + 1000, life=1))
     host.observe(claim(ACCUSED, EPOCH, Rank.FAILED))
@@ -199,7 +199,7 @@ def test_a_late_failed_claim_does_not_beat_a_restarted_host():
     assert host.state(ACCUSED) == "alive"
 
 
-def test_a_host_that_left_may_come_back_elsewhere_at_a_higher_incarnation():
+def test_departed_host_can_rejoin_with_a_higher_incarnation():
     host = holder()
     host.observe(claim(ACCUSED, EPOCH, Rank.LEFT))
     assert [e.was for e in host.happened(MemberLeft)] == ["alive"]
@@ -211,7 +211,7 @@ def test_a_host_that_left_may_come_back_elsewhere_at_a_higher_incarnation():
     assert host_id(ACCUSED) in host.swim.addresses
 
 
-def test_known_members_from_disk_are_no_news():
+def test_members_loaded_from_disk_emit_no_events():
     host = Driven(peers=(1, 2))
     assert not host.events
     assert [m.state for m in host.swim.members.values()] == ["alive"] * 3
@@ -228,7 +228,7 @@ def test_known_members_from_disk_are_no_news():
         Item(Kind.HOST, host_id(ACCUSED), Version(5, 0, session(ACCUSED)), facts(ACCUSED)),
     ],
 )
-def test_a_claim_that_cannot_be_right_is_not_obeyed_and_is_an_alarm(wild):
+def test_invalid_member_record_is_ignored_and_reported(wild):
     assert not is_valid_claim(wild)
     host = holder()
     host.swim.load(wild, host.now)
@@ -237,7 +237,7 @@ def test_a_claim_that_cannot_be_right_is_not_obeyed_and_is_an_alarm(wild):
     assert [e.id for e in host.happened(WildClaim)] == [host_id(ACCUSED)]
 
 
-def test_a_suspicion_above_the_cap_is_not_obeyed_either():
+def test_suspicion_above_the_maximum_incarnation_is_ignored_and_reported():
     host = holder()
     host.receive(2, suspect(incarnation=INCARNATION_MAX + 1))
     assert host.state(ACCUSED) == "alive"
@@ -253,7 +253,7 @@ suspicions = st.builds(suspect, st.just(ACCUSED), incarnations, st.sampled_from(
 
 
 @given(st.lists(recorded | suspicions, max_size=12), st.randoms(use_true_random=False))
-def test_any_interleaving_of_claims_ends_equal_at_all_observers_and_never_goes_down(claims, order):
+def test_membership_converges_in_any_claim_order_and_versions_never_decrease(claims, order):
     observers = [Driven(n, peers=OTHERS) for n in (0, 8, 9)]
 
     def tell(host, message):
@@ -280,7 +280,7 @@ def test_any_interleaving_of_claims_ends_equal_at_all_observers_and_never_goes_d
     assert views[0].version[:2] == highest[:2], "and what stands is the highest of all that was said"
 
 
-def test_each_change_of_a_member_is_one_event_and_a_higher_incarnation_alone_is_none():
+def test_each_member_change_emits_one_event_but_an_incarnation_bump_none():
     host, one = Driven(), host_id(1)
     for heard, events in (
         (claim(1, 1), [MemberAlive(one, facts(1), 1, "")]),
@@ -298,7 +298,7 @@ def test_each_change_of_a_member_is_one_event_and_a_higher_incarnation_alone_is_
         assert host.events == events
 
 
-def test_the_addresses_are_the_latest_of_all_others_that_have_not_left():
+def test_address_list_has_the_latest_address_of_every_peer_that_has_not_left():
     host = holder()
     host.observe(replace(claim(1, EPOCH + 1), body=replace(facts(1), port=7000)))
     host.observe(claim(2, EPOCH, Rank.FAILED))
@@ -316,7 +316,7 @@ def test_the_addresses_are_the_latest_of_all_others_that_have_not_left():
         ("LEFT LEFT LEFT", None),
     ],
 )
-def test_a_name_means_the_living_host_before_the_failed_before_the_gone_and_none_of_two_alike(ranks, meant):
+def test_host_name_resolves_to_alive_then_failed_then_left_unless_ambiguous(ranks, meant):
     items = [claim(n, rank=Rank[rank], name="web") for n, rank in enumerate(ranks.split())]
     members = [Member(item.id, item.version, item.body) for item in items]
     gone = [member.id for member in members if member.state == "left"]

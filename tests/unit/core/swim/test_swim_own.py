@@ -21,13 +21,13 @@ def own_claims(host):
     return [item.version.incarnation for item in host.items if item.id == host_id(ME)]
 
 
-def test_a_host_says_first_that_it_is_alive():
+def test_host_announces_itself_alive_at_startup():
     host = Driven()
     assert host.items == [claim(ME)]
     assert host.state(ME) == "alive"
 
 
-def test_it_starts_above_what_its_disk_remembers_even_when_the_clock_went_back():
+def test_startup_incarnation_exceeds_the_stored_value_despite_an_earlier_clock():
     fresh = Driven(ME, life=1)
     fresh.items.clear()
     fresh.swim.load(claim(ME, EPOCH + 77), fresh.now)
@@ -36,7 +36,7 @@ def test_it_starts_above_what_its_disk_remembers_even_when_the_clock_went_back()
     assert not fresh.events
 
 
-def test_a_host_that_moved_says_so_above_all_that_was_said():
+def test_address_change_is_announced_with_a_higher_incarnation():
     host = Driven(peers=(1, 2))
     host.swim.move(Address("192.0.2.99", 7000), host.now)
     host.drain()
@@ -49,7 +49,7 @@ def test_a_host_that_moved_says_so_above_all_that_was_said():
     assert host.items[-1].body.port == 7000
 
 
-def test_a_suspect_refutes_and_doubts_itself():
+def test_suspected_host_refutes_and_worsens_its_local_health():
     host = Driven(peers=(1, 2))
     host.receive(1, suspect_me(EPOCH + 3))
     assert own_claims(host) == [EPOCH, EPOCH + 4]
@@ -74,7 +74,7 @@ def test_several_accusers_at_one_incarnation_are_refuted_once():
 
 
 @pytest.mark.parametrize("rank", [Rank.FAILED, Rank.LEFT])
-def test_a_host_called_dead_refutes(rank):
+def test_host_refutes_a_claim_that_it_failed_or_left(rank):
     host = Driven(peers=(1,))
     host.observe(claim(ME, EPOCH + 5, rank))
     assert own_claims(host) == [EPOCH, EPOCH + 6]
@@ -82,7 +82,7 @@ def test_a_host_called_dead_refutes(rank):
     assert host.happened(SelfAccused)
 
 
-def test_a_verdict_on_an_earlier_life_is_not_answered():
+def test_failure_claim_about_an_older_own_incarnation_is_not_refuted():
     host = Driven(peers=(1,), life=1)
     host.observe(claim(ME, EPOCH - 1, Rank.FAILED))
     assert own_claims(host) == [EPOCH]
@@ -90,7 +90,7 @@ def test_a_verdict_on_an_earlier_life_is_not_answered():
 
 @pytest.mark.parametrize("state", [2, 3])
 @pytest.mark.parametrize("carrier", ["ping", "ack"])
-def test_a_host_that_reads_itself_suspect_or_failed_in_a_view_refutes_at_once(state, carrier):
+def test_host_refutes_an_accusation_carried_in_a_ping_or_ack(state, carrier):
     host = Driven(peers=(1,))
     you = View(EPOCH, state)
     if carrier == "ping":
@@ -105,13 +105,13 @@ def test_a_host_that_reads_itself_suspect_or_failed_in_a_view_refutes_at_once(st
 @pytest.mark.parametrize(
     "view", [View(0, 0), View(EPOCH + 5, 0), View(EPOCH, 1), View(EPOCH - 1, 1), View(EPOCH - 1, 3)]
 )
-def test_other_views_are_no_accusation(view):
+def test_ping_without_a_current_accusation_triggers_no_refutation(view):
     host = Driven(peers=(1,))
     host.receive(1, Ping(7, DIGEST, view))
     assert own_claims(host) == [EPOCH]
 
 
-def test_a_peer_that_knows_a_later_life_is_overruled():
+def test_host_raises_its_incarnation_above_the_value_a_peer_knows():
     host = Driven(peers=(1,))
     host.swim.raise_incarnation(EPOCH + 50, host.now)
     host.swim.raise_incarnation(EPOCH + 51, host.now)  # this life's own: nothing to do
@@ -121,7 +121,7 @@ def test_a_peer_that_knows_a_later_life_is_overruled():
     assert not host.happened(Cloned)
 
 
-def test_a_wild_claim_burns_nothing_and_is_an_alarm():
+def test_accusation_at_the_maximum_incarnation_is_reported_but_not_refuted():
     host = Driven(peers=(1,))
     host.observe(claim(ME, INCARNATION_MAX + 1, Rank.FAILED))
     host.observe(claim(ME, INCARNATION_MAX, Rank.FAILED))
@@ -134,11 +134,11 @@ def test_a_wild_claim_burns_nothing_and_is_an_alarm():
     ]  # fmt: skip
 
 
-def test_a_wild_boot_clock_is_capped():
+def test_incarnation_from_an_absurd_boot_clock_is_capped():
     assert own_claims(Driven(incarnation=INCARNATION_MAX * 2)) == [INCARNATION_MAX]
 
 
-def test_an_alive_claim_of_another_session_is_a_clone_reported_once_and_answered_once_a_second():
+def test_clone_is_reported_once_and_refuted_once_per_second():
     host = Driven(peers=(1,))
     for step in range(1, 10):
         host.now += CLONE_REFUTE_S / 5
@@ -147,7 +147,7 @@ def test_an_alive_claim_of_another_session_is_a_clone_reported_once_and_answered
     assert own_claims(host) == [EPOCH, EPOCH + 11, EPOCH + 61]
 
 
-def test_a_clone_that_called_this_host_dead_is_answered_like_any_accuser():
+def test_failure_claim_from_another_session_is_refuted_without_a_clone_report():
     host = Driven(peers=(1,))
     host.observe(claim(ME, EPOCH + 1, Rank.FAILED, life=9))
     assert own_claims(host) == [EPOCH, EPOCH + 2]
@@ -155,7 +155,7 @@ def test_a_clone_that_called_this_host_dead_is_answered_like_any_accuser():
     assert not host.happened(Cloned)
 
 
-def test_a_late_claim_of_the_life_on_disk_is_no_clone_but_one_that_answers_is():
+def test_previous_session_counts_as_a_clone_only_if_it_keeps_refuting():
     host = Driven(peers=(1,), life=1)
     host.swim.load(claim(ME, EPOCH - 5, life=0), host.now)
     host.observe(
@@ -174,7 +174,7 @@ def elsewhere(item):
     )
 
 
-def test_a_host_that_came_from_another_address_gives_way_to_a_twin_that_answers_and_to_no_late_claim():
+def test_newly_moved_host_yields_to_a_live_clone_but_not_to_stale_claims():
     host = Driven(peers=(1,), life=1)
     host.swim.load(elsewhere(claim(ME, EPOCH - 5, life=0)), host.now)
     for late in (
@@ -193,7 +193,7 @@ def test_a_host_that_came_from_another_address_gives_way_to_a_twin_that_answers_
     assert own_claims(host) == before, "it does not overrule who was here first"
 
 
-def test_a_host_that_has_run_for_a_while_gives_way_to_nobody():
+def test_long_running_host_never_yields_to_a_clone():
     host = Driven(peers=(1,), life=1)
     host.swim.load(elsewhere(claim(ME, EPOCH - 5, life=0)), host.now)
     host.now += NEWCOMER_S
@@ -203,7 +203,7 @@ def test_a_host_that_has_run_for_a_while_gives_way_to_nobody():
     assert [found.yields for found in host.happened(Cloned)] == [False]
 
 
-def test_a_twin_that_was_silent_for_a_while_is_told_of_anew():
+def test_clone_is_reported_again_after_a_minute_of_silence():
     host = Driven(peers=(1,))
     for pause in (1, 60, 60, 61):
         host.now += pause
@@ -212,7 +212,7 @@ def test_a_twin_that_was_silent_for_a_while_is_told_of_anew():
     assert len(host.happened(Cloned)) == 2
 
 
-def test_a_session_that_was_renewed_is_an_earlier_life():
+def test_claim_from_before_a_session_renewal_is_not_mistaken_for_a_clone():
     host = Driven(peers=(1,))
     host.swim.renew(b"n" * 16, host.now)
     host.drain()
@@ -223,7 +223,7 @@ def test_a_session_that_was_renewed_is_an_earlier_life():
     assert not host.happened(Cloned)
 
 
-def test_a_host_that_is_outbid_again_and_again_by_peers_words_waits_for_the_claim_itself():
+def test_incarnation_increases_prompted_by_peers_are_rate_limited():
     host = Driven(peers=(1,))
     for step in range(1, 20):
         host.now += CLONE_REFUTE_S / 10
@@ -234,14 +234,14 @@ def test_a_host_that_is_outbid_again_and_again_by_peers_words_waits_for_the_clai
     assert not host.happened(Cloned), "a peer's word names no session"
 
 
-def test_its_own_claim_coming_back_is_nothing():
+def test_echo_of_the_hosts_own_alive_claim_is_ignored():
     host = Driven(peers=(1,))
     host.observe(claim(ME))
     assert own_claims(host) == [EPOCH]
     assert not host.events
 
 
-def test_who_left_says_so_and_is_silent_from_then_on():
+def test_leaving_host_announces_its_leave_and_then_sends_nothing():
     host = Driven(peers=(1, 2))
     host.swim.leave(host.now)
     host.drain()
@@ -262,13 +262,13 @@ def test_who_left_says_so_and_is_silent_from_then_on():
 
 
 @pytest.mark.parametrize("judge", [OwnClaim.accused_at, OwnClaim.known_at])
-def test_nothing_that_peers_say_brings_back_a_host_that_left(judge):
+def test_departed_host_does_not_refute_claims_about_itself(judge):
     own = OwnClaim(host_id(ME), facts(ME), EPOCH)
     own.leave()
     assert (judge(own, EPOCH + 1, 100.0), own.item) == (ClaimResult.STALE, claim(ME, EPOCH, Rank.LEFT))
 
 
-def test_the_list_of_members_follows_each_claim_of_the_host_itself():
+def test_member_list_reflects_every_change_to_the_local_member():
     swim = Driven().swim
     for change, incarnation in (
         (lambda: swim.load(claim(ME), 100.0), EPOCH + 1),
@@ -284,7 +284,7 @@ def test_the_list_of_members_follows_each_claim_of_the_host_itself():
 
 
 @pytest.mark.parametrize("on_disk", [EPOCH - 1, INCARNATION_MAX])
-def test_a_lower_or_wild_incarnation_on_disk_raises_nothing(on_disk):
+def test_lower_or_maximum_stored_incarnation_is_ignored_at_startup(on_disk):
     host = Driven()
     host.swim.load(claim(ME, on_disk), host.now)
     assert host.swim.incarnation == EPOCH
@@ -300,7 +300,7 @@ def test_a_lower_or_wild_incarnation_on_disk_raises_nothing(on_disk):
         (1, 0, Rank.ALIVE, INCARNATION_MAX - 1_000_000, INCARNATION_MAX - 999_999),
     ],
 )
-def test_for_a_minute_after_a_move_a_host_leaps_above_an_alive_claim_but_not_beyond_the_cap(
+def test_recently_moved_host_refutes_a_clone_with_a_large_capped_incarnation_jump(
     port, after_s, rank, heard, then
 ):
     host = Driven()
@@ -311,7 +311,7 @@ def test_for_a_minute_after_a_move_a_host_leaps_above_an_alive_claim_but_not_bey
 
 
 @pytest.mark.parametrize(("above", "yields"), [(16, [True]), (17, [])])
-def test_a_claim_up_to_16_above_the_leap_is_a_twins_answer(above, yields):
+def test_claim_up_to_16_above_an_incarnation_jump_proves_a_live_clone(above, yields):
     host = Driven()
     host.swim.move(Address("192.0.2.99", 1), host.now)
     for _ in range(2):
@@ -319,14 +319,14 @@ def test_a_claim_up_to_16_above_the_leap_is_a_twins_answer(above, yields):
     assert [event.yields for event in host.events] == yields
 
 
-def test_accusations_at_its_own_incarnation_are_all_refuted_at_once():
+def test_accusations_at_the_current_incarnation_are_not_rate_limited():
     host = Driven()
     for step in range(6):
         host.receive(1, suspect_me(EPOCH + step))
     assert host.swim.incarnation == EPOCH + 6
 
 
-def test_a_host_that_waits_to_outbid_refutes_nothing_for_a_second_but_answers_a_new_twin_at_once():
+def test_refutation_rate_limit_does_not_delay_the_reply_to_a_new_clone():
     host = Driven()
     for above in (10, 20, 30):
         host.swim.raise_incarnation(EPOCH + above, host.now)

@@ -44,7 +44,7 @@ def finish_period(host):
     host.run(PROBE_PERIOD_S * host.swim.health.scale)
 
 
-def test_without_direct_or_indirect_ack_a_member_is_suspect_and_all_helpers_were_asked():
+def test_member_is_suspected_after_direct_and_indirect_probes_fail():
     host = prober()
     target, nonce, helpers = escalated(host)
     assert len(set(helpers)) == INDIRECT_PROBES
@@ -71,7 +71,7 @@ def test_a_direct_ack_ends_the_probe_and_improves_health():
     assert DigestSeen(host_id(target), DIGEST) in host.events
 
 
-def test_an_indirect_ack_from_a_helper_that_was_asked_saves_the_target():
+def test_indirect_ack_keeps_the_probe_target_alive():
     host = prober()
     target, nonce, helpers = escalated(host)
     host.receive(helpers[1], IndirectAck(nonce))
@@ -91,7 +91,7 @@ def test_an_ack_must_match_the_outstanding_nonce_and_its_sender(who, nonce_off):
     assert host.state(target) == "suspect"
 
 
-def test_an_indirect_ack_from_somebody_who_was_not_asked_is_ignored():
+def test_unsolicited_indirect_ack_is_ignored():
     host = prober()
     target, nonce, helpers = escalated(host)
     outsider = next(n for n in PEERS if n not in helpers)
@@ -100,7 +100,7 @@ def test_an_indirect_ack_from_somebody_who_was_not_asked_is_ignored():
     assert host.state(target) == "suspect"
 
 
-def test_an_ack_of_an_earlier_round_does_not_count_for_the_present_one():
+def test_ack_from_an_earlier_probe_period_is_ignored():
     host = prober()
     old_target, old = host.probe()
     finish_period(host)
@@ -111,7 +111,7 @@ def test_an_ack_of_an_earlier_round_does_not_count_for_the_present_one():
     assert host.swim.health.score == health
 
 
-def test_bad_health_lengthens_period_and_timeout():
+def test_poor_local_health_lengthens_probe_period_and_timeout():
     host = prober()
     host.swim.health.adjust(2)
     host.probe()
@@ -126,7 +126,7 @@ def test_bad_health_lengthens_period_and_timeout():
 
 
 @pytest.mark.parametrize("nacks", range(INDIRECT_PROBES + 1))
-def test_nacks_keep_health_and_missing_ones_lower_it(nacks):
+def test_only_missing_nacks_worsen_local_health(nacks):
     host = prober()
     _, nonce, helpers = escalated(host)
     for helper in helpers[:nacks]:
@@ -137,7 +137,7 @@ def test_nacks_keep_health_and_missing_ones_lower_it(nacks):
     assert host.swim.health.score == INDIRECT_PROBES - nacks
 
 
-def test_without_helpers_a_failed_probe_costs_one_point():
+def test_failed_probe_without_indirect_probers_costs_one_health_point():
     host = prober(peers=(1,))
     _, _, helpers = escalated(host)
     assert not helpers
@@ -145,7 +145,7 @@ def test_without_helpers_a_failed_probe_costs_one_point():
     assert host.swim.health.score == 1
 
 
-def test_where_only_a_stream_answers_the_member_is_degraded_and_not_suspect():
+def test_member_answering_only_over_tcp_is_degraded_not_suspected():
     host = prober()
     target, nonce, _ = escalated(host)
     assert host.happened(StreamProbe) == [StreamProbe(host_id(target), nonce)]
@@ -160,7 +160,7 @@ def test_where_only_a_stream_answers_the_member_is_degraded_and_not_suspect():
     assert host.happened(MemberDegraded)[1:] == [MemberDegraded(host_id(target), False)]
 
 
-def test_a_stream_answer_is_followed_by_more_pings_and_one_ack_of_them_says_that_udp_works():
+def test_udp_ack_after_a_tcp_probe_reply_prevents_the_degraded_state():
     host = prober()
     target, nonce, helpers = escalated(host)
     host.swim.stream_pong(host_id(target), nonce, host.now)
@@ -175,7 +175,7 @@ def test_a_stream_answer_is_followed_by_more_pings_and_one_ack_of_them_says_that
     assert host.swim.members[host_id(target)].rtt_s is None, "which ping was answered is not known"
 
 
-def test_where_helpers_and_a_stream_answer_but_never_udp_the_member_is_degraded():
+def test_member_without_direct_udp_is_degraded_despite_indirect_acks():
     """UDP is blocked one way between just these two: helpers hide it, but the data plane may suffer."""
     host = prober()
     target, nonce, helpers = escalated(host)
@@ -187,7 +187,7 @@ def test_where_helpers_and_a_stream_answer_but_never_udp_the_member_is_degraded(
 
 
 @pytest.mark.parametrize("target_off,nonce_off", [(1, 0), (0, 1)])
-def test_a_stream_answer_must_match_target_and_nonce(target_off, nonce_off):
+def test_tcp_probe_reply_must_match_target_and_nonce(target_off, nonce_off):
     host = prober()
     target, nonce, _ = escalated(host)
     host.swim.stream_pong(host_id(target + target_off), nonce + nonce_off, host.now)
@@ -195,7 +195,7 @@ def test_a_stream_answer_must_match_target_and_nonce(target_off, nonce_off):
     assert host.state(target) == "suspect"
 
 
-def test_a_probe_cycle_goes_on_after_an_incomplete_one():
+def test_probing_continues_after_an_unanswered_probe():
     host = prober()
     first, _ = host.probe()
     second, ping = host.probe()
@@ -207,7 +207,7 @@ def test_a_probe_cycle_goes_on_after_an_incomplete_one():
     assert third in PEERS
 
 
-def test_who_restarted_during_its_probe_is_not_suspected_for_its_earlier_silence():
+def test_member_that_restarts_during_a_probe_is_not_suspected():
     host = prober()
     target, _, _ = escalated(host)
     host.observe(claim(target, EPOCH + 1, life=1))
@@ -216,7 +216,7 @@ def test_who_restarted_during_its_probe_is_not_suspected_for_its_earlier_silence
     assert host.swim.health.score == 0
 
 
-def test_every_ping_is_answered_with_the_view_of_its_sender():
+def test_ack_reports_the_known_state_of_the_ping_sender():
     host = prober()
     for sender, rank, view in ((1, Rank.ALIVE, 1), (2, Rank.FAILED, 3), (3, Rank.LEFT, 3)):
         host.observe(claim(sender, EPOCH + 1, rank))
@@ -238,7 +238,7 @@ def test_a_probe_of_a_suspect_carries_the_suspicion():
 
 
 # --- helping ------------------------------------------------------------------------------------------------
-def test_a_helper_pings_with_its_own_nonce_and_relays_the_ack():
+def test_indirect_prober_pings_with_its_own_nonce_and_relays_the_ack():
     host = prober()
     host.receive(1, PingReq(77, host_id(2)))
     ((to, ping),) = host.sent(Ping)
@@ -251,7 +251,7 @@ def test_a_helper_pings_with_its_own_nonce_and_relays_the_ack():
     assert host.sent(IndirectAck) == [(host_id(1), IndirectAck(77))]
 
 
-def test_a_helper_says_nack_in_time_and_still_relays_a_late_ack():
+def test_indirect_prober_sends_a_timely_nack_and_still_relays_a_late_ack():
     host = prober()
     asked = host.now
     host.receive(1, PingReq(77, host_id(2)))
@@ -266,7 +266,7 @@ def test_a_helper_says_nack_in_time_and_still_relays_a_late_ack():
     assert host.swim.health.score == 0
 
 
-def test_a_helper_forgets_a_promise_a_period_after_the_nack():
+def test_indirect_probe_request_expires_one_period_after_the_nack():
     host = prober()
     host.receive(1, PingReq(77, host_id(2)))
     nonce = host.sent(Ping)[0][1].nonce
@@ -275,14 +275,14 @@ def test_a_helper_forgets_a_promise_a_period_after_the_nack():
     assert not host.sent(IndirectAck)
 
 
-def test_a_helper_that_does_not_know_the_target_says_so_at_once_and_one_that_is_the_target_answers():
+def test_indirect_probe_of_an_unknown_host_or_self_is_answered_immediately():
     host = prober()
     host.receive(1, PingReq(77, host_id(99)))
     host.receive(1, PingReq(78, host_id(0)))
     assert host.sends == [(host_id(1), Nack(77)), (host_id(1), IndirectAck(78))]
 
 
-def test_a_flood_of_requests_to_help_is_bounded():
+def test_number_of_pending_indirect_probes_is_bounded():
     host = prober()
     for nonce in range(1, RELAYS_MAX + 51):
         host.receive(1, PingReq(nonce, host_id(2)))
@@ -291,7 +291,7 @@ def test_a_flood_of_requests_to_help_is_bounded():
 
 
 # --- failed members -----------------------------------------------------------------------------------------
-def test_a_failed_member_is_retried_for_as_long_as_it_is_known_and_never_suspected_for_it():
+def test_failed_member_is_pinged_indefinitely_without_new_suspicions():
     host = prober(peers=(1,))
     host.observe(claim(1, EPOCH, Rank.FAILED))
     host.events.clear()
@@ -306,7 +306,7 @@ def test_a_failed_member_is_retried_for_as_long_as_it_is_known_and_never_suspect
 
 
 @pytest.mark.parametrize("failed", [{10}, {10, 11, 12, 13, 14}])
-def test_retries_are_shared_by_all_who_are_alive_and_each_failed_member_has_as_many(failed):
+def test_cluster_as_a_whole_pings_each_failed_member_once_per_second(failed):
     host = prober(peers=range(1, 10 + len(failed)))
     for n in failed:
         host.observe(claim(n, EPOCH, Rank.FAILED))
@@ -319,7 +319,7 @@ def test_retries_are_shared_by_all_who_are_alive_and_each_failed_member_has_as_m
     assert 0.6 * expected <= retries <= 1.5 * expected, "one a second, by ten hosts together"
 
 
-def test_all_failed_members_have_their_turn():
+def test_retry_pings_are_spread_over_all_failed_members():
     host = prober(peers=range(1, 6))
     failed = [host_id(n) for n in (3, 4, 5)]
     for n in (3, 4, 5):
@@ -332,7 +332,7 @@ def test_all_failed_members_have_their_turn():
     assert min(retried[each] for each in failed) >= sum(retried.values()) / 6
 
 
-def test_an_answer_from_a_failed_member_reads_its_view_but_does_not_revive_it():
+def test_ack_from_a_failed_member_is_processed_but_does_not_revive_it():
     host = prober(peers=(1,))
     host.observe(claim(1, EPOCH, Rank.FAILED))
     target, ping = host.probe()
@@ -344,7 +344,7 @@ def test_an_answer_from_a_failed_member_reads_its_view_but_does_not_revive_it():
 
 
 # --- pauses, restarts, solitude -----------------------------------------------------------------------------
-def test_a_host_that_was_paused_distrusts_itself_and_not_the_others():
+def test_paused_host_worsens_its_own_health_instead_of_failing_peers():
     host = prober()
     escalated(host)
     host.receive(2, Suspect(host_id(1), EPOCH, host_id(2), facts(1)))
@@ -361,7 +361,7 @@ def test_a_host_that_was_paused_distrusts_itself_and_not_the_others():
     assert host.now - woke > SUSPICION_MAX_S / 2, "the time asleep is not counted"
 
 
-def test_a_pause_is_noticed_by_whatever_input_comes_first_and_once():
+def test_local_pause_is_reported_once_at_the_first_input():
     host = prober()
     host.probe()
     host.now += 20
@@ -371,14 +371,14 @@ def test_a_pause_is_noticed_by_whatever_input_comes_first_and_once():
     assert len(host.happened(Paused)) == 1
 
 
-def test_a_small_delay_is_no_pause():
+def test_short_scheduling_delay_is_not_reported_as_a_pause():
     host = prober()
     host.tick_at(host.swim.deadline() + 0.9 * PAUSE_S)
     assert not host.happened(Paused)
     assert host.swim.deadline() > host.now
 
 
-def test_who_said_that_it_restarts_is_probed_but_not_suspected_until_its_time_is_up():
+def test_restarting_member_is_probed_but_not_suspected_during_its_grace_period():
     host = prober(peers=(1,))
     notice = Restarting(host_id(1), EPOCH, 30_000)
     host.receive(1, notice)
@@ -399,7 +399,7 @@ def test_who_said_that_it_restarts_is_probed_but_not_suspected_until_its_time_is
     assert over + PROBE_TIMEOUT_S < host.now <= over + 2 * PROBE_PERIOD_S
 
 
-def test_who_restarts_is_not_asked_to_help():
+def test_restarting_member_is_not_used_for_indirect_probes():
     host = prober(peers=range(1, 9))
     for peer in range(1, 8):
         host.receive(peer, Restarting(host_id(peer), EPOCH, 30_000))
@@ -413,7 +413,7 @@ def test_who_restarts_is_not_asked_to_help():
     assert helpers == []
 
 
-def test_a_probe_that_was_excused_is_no_evidence_when_the_time_is_up_before_it_ends():
+def test_probe_timeout_during_the_restart_grace_period_causes_no_suspicion():
     host = prober(peers=(1,))
     host.probe()
     host.receive(1, Restarting(host_id(1), EPOCH, int(1000 * (PROBE_TIMEOUT_S + 0.1))))
@@ -424,7 +424,7 @@ def test_a_probe_that_was_excused_is_no_evidence_when_the_time_is_up_before_it_e
     assert host.state(1) == "suspect"
 
 
-def test_a_restart_is_believed_for_a_minute_at_most_and_ends_with_the_new_life():
+def test_restart_grace_period_ends_after_a_minute_or_at_a_new_incarnation():
     host = prober(peers=(1, 2))
     member = host.swim.members[host_id(1)]
     host.receive(2, Restarting(host_id(1), EPOCH, 2**31))
@@ -436,7 +436,7 @@ def test_a_restart_is_believed_for_a_minute_at_most_and_ends_with_the_new_life()
     assert not member.restarting(host.now), "nor does the old notice come back"
 
 
-def test_a_restart_notice_ends_a_suspicion_but_not_a_verdict():
+def test_restart_notice_clears_a_suspicion_but_not_a_failure():
     host = prober(peers=(1, 2))
     host.receive(2, Suspect(host_id(1), EPOCH, host_id(2), facts(1)))
     host.receive(2, Restarting(host_id(1), EPOCH, 5000))
@@ -446,14 +446,14 @@ def test_a_restart_notice_ends_a_suspicion_but_not_a_verdict():
     assert host.state(2) == "failed"
 
 
-def test_announcing_a_restart_floods_it():
+def test_restart_notice_is_broadcast_with_a_capped_duration():
     host = prober()
     host.swim.restarting(host.now, 500.0)
     host.drain()
     assert host.flood == [(Restarting(host_id(0), EPOCH, int(1000 * RESTART_MAX_S)), None)]
 
 
-def test_a_host_alone_does_nothing_and_starts_when_it_meets_somebody_without_thinking_it_slept():
+def test_lone_host_starts_probing_its_first_peer_without_reporting_a_pause():
     host = prober(peers=())
     assert host.swim.deadline() == math.inf
     host.now += 1000
@@ -466,7 +466,7 @@ def test_a_host_alone_does_nothing_and_starts_when_it_meets_somebody_without_thi
     assert host.swim.deadline() == math.inf
 
 
-def test_members_that_left_are_neither_probed_nor_retried_nor_asked():
+def test_departed_member_receives_no_probes_or_probe_requests():
     host = prober(peers=(1, 2))
     host.observe(claim(2, EPOCH, Rank.LEFT))
     host.run(20)
@@ -480,7 +480,7 @@ def test_health_never_leaves_its_bounds_however_many_probes_fail():
     assert 0 <= host.swim.health.score <= HEALTH_MAX
 
 
-def test_messages_of_other_parts_and_ones_own_are_ignored():
+def test_non_membership_messages_and_own_messages_are_ignored():
     host = prober()
     host.receive(1, News(()))
     host.receive(0, Ping(1, DIGEST, View(EPOCH, 3)))
@@ -507,7 +507,7 @@ def test_an_overloaded_host_lengthens_its_timeouts_before_it_suspects_anyone():
     assert len(host.sent(Ping)) > HEALTH_MAX
 
 
-def test_an_answer_does_not_shorten_the_timeouts_of_an_overloaded_host():
+def test_ack_does_not_shorten_the_timeouts_of_an_overloaded_host():
     host = prober()
     target, ping = host.probe()
     tick_late(host)

@@ -54,7 +54,7 @@ def degraded():
 
 
 # --- probes -------------------------------------------------------------------------------------------------
-def test_three_helpers_and_a_stream_are_asked_once_after_300_ms_and_the_next_probe_comes_after_a_second():
+def test_indirect_and_tcp_probes_start_once_after_300_ms():
     host = Driven(peers=range(1, 7))
     host.probe()
     began = host.now
@@ -64,7 +64,7 @@ def test_three_helpers_and_a_stream_are_asked_once_after_300_ms_and_the_next_pro
         assert (len(host.sent(PingReq)), len(host.happened(StreamProbe))) == asked
 
 
-def test_an_answered_probe_counts_once_and_needs_neither_helpers_nor_a_wake_up():
+def test_acked_probe_counts_once_and_cancels_indirect_probes():
     host = Driven(peers=(1, 2))
     host.swim.health.adjust(3)
     target, ping = host.probe()
@@ -75,7 +75,7 @@ def test_an_answered_probe_counts_once_and_needs_neither_helpers_nor_a_wake_up()
     assert host.sent(PingReq) == []
 
 
-def test_a_suspect_is_not_asked_to_help():
+def test_suspected_member_is_not_used_for_indirect_probes():
     host = Driven(peers=(1, 2, 3))
     target, _ = host.probe()
     suspected, helper = sorted({1, 2, 3} - {target})
@@ -85,7 +85,7 @@ def test_a_suspect_is_not_asked_to_help():
 
 
 @pytest.mark.parametrize("answer", [IndirectAck, Nack])
-def test_a_helpers_answer_to_another_probe_counts_for_nothing(answer):
+def test_indirect_probe_reply_with_a_wrong_nonce_is_ignored(answer):
     host = Driven(peers=(1, 2))
     host.receive(1, answer(1))
     target, ping = host.probe()
@@ -96,7 +96,7 @@ def test_a_helpers_answer_to_another_probe_counts_for_nothing(answer):
 
 
 @pytest.mark.parametrize("rank", [Rank.FAILED, Rank.LEFT, None], ids=["failed", "left", "restarts"])
-def test_silence_that_is_explained_late_in_a_probe_is_held_against_nobody(rank):
+def test_probe_is_void_if_its_target_fails_leaves_or_restarts_meanwhile(rank):
     host = Driven(peers=(1, 2))
     target, _ = host.probe()
     host.step()
@@ -111,7 +111,7 @@ def test_silence_that_is_explained_late_in_a_probe_is_held_against_nobody(rank):
 @pytest.mark.parametrize(
     ("answers", "pings"), [("stream", [0, 0.1, 0.2, 0.3, 0.4]), ("stream ack", []), ("ack stream", [])]
 )
-def test_a_streams_answer_is_followed_by_five_pings_unless_one_is_answered(answers, pings):
+def test_tcp_probe_reply_triggers_five_udp_pings_unless_acked(answers, pings):
     host = Driven(peers=(1,))
     _, ping = host.probe()
     host.step()
@@ -123,7 +123,7 @@ def test_a_streams_answer_is_followed_by_five_pings_unless_one_is_answered(answe
     assert pings_of_the_period(host) == pings
 
 
-def test_a_member_is_degraded_since_the_first_such_probe_and_until_it_is_gone():
+def test_member_stays_degraded_across_incarnations_until_it_fails():
     host, since = degraded()
     member = host.swim.members[ONE]
     host.observe(claim(1, EPOCH + 1))
@@ -132,7 +132,7 @@ def test_a_member_is_degraded_since_the_first_such_probe_and_until_it_is_gone():
     assert not member.degraded
 
 
-def test_the_ack_that_a_helper_relays_counts_for_the_helper_too():
+def test_relayed_ack_also_updates_the_indirect_probers_own_state():
     host, _ = degraded()
     host.receive(2, PingReq(77, ONE))
     host.events.clear()
@@ -144,7 +144,7 @@ def test_the_ack_that_a_helper_relays_counts_for_the_helper_too():
 
 
 @pytest.mark.parametrize("rank", [Rank.ALIVE, Rank.FAILED])
-def test_each_round_trip_counts_an_eighth(rank):
+def test_smoothed_rtt_weights_each_sample_by_one_eighth(rank):
     host = Driven()
     host.observe(claim(1, EPOCH, rank))
     for rtt_s in (0.08, 0.16):
@@ -156,7 +156,7 @@ def test_each_round_trip_counts_an_eighth(rank):
     assert host.swim.members[host_id(0)].last_seen == 100.0
 
 
-def test_a_retry_is_answered_by_its_target_with_its_nonce_once_and_within_its_period():
+def test_failed_members_ack_must_match_sender_nonce_and_period_and_counts_once():
     host = Driven(peers=(2,))
     host.observe(claim(2, EPOCH, Rank.FAILED))
     _, ping = host.probe()
@@ -174,7 +174,7 @@ def test_a_retry_is_answered_by_its_target_with_its_nonce_once_and_within_its_pe
     assert host.events == []
 
 
-def test_news_of_members_does_not_move_the_next_probe():
+def test_membership_update_does_not_reschedule_the_next_probe():
     host = Driven(peers=(1,))
     host.swim.health.adjust(2)
     host.probe()
@@ -182,7 +182,7 @@ def test_news_of_members_does_not_move_the_next_probe():
     assert host.swim.next_probe == pytest.approx(host.now + 3)
 
 
-def test_each_request_to_help_has_its_nack_after_200_ms_and_at_once_where_the_target_has_left():
+def test_nack_is_sent_after_200_ms_or_immediately_for_a_departed_target():
     host = Driven(peers=(1, 2))
     host.observe(claim(3, EPOCH, Rank.LEFT))
     host.receive(1, PingReq(1, host_id(2)))
@@ -194,7 +194,7 @@ def test_each_request_to_help_has_its_nack_after_200_ms_and_at_once_where_the_ta
         assert host.sent(Nack) == [(ONE, Nack(nonce)) for nonce in nonces]
 
 
-def test_an_answer_a_nack_and_a_request_to_help_of_one_moment_all_leave():
+def test_simultaneous_ack_nack_and_indirect_probe_request_are_all_sent():
     host = Driven(peers=(1, 2))
     host.probe()
     host.receive(1, PingReq(77, host_id(2)))
@@ -204,7 +204,7 @@ def test_an_answer_a_nack_and_a_request_to_help_of_one_moment_all_leave():
     assert [type(message) for _, message in host.sends] == [Ack, Nack, PingReq]
 
 
-def test_a_failed_member_is_retried_beside_the_probe_of_a_living_one():
+def test_failed_member_is_pinged_in_addition_to_the_regular_probe():
     host = Driven(peers=(1,))
     for n in (2, 3):
         host.observe(claim(n, EPOCH, Rank.FAILED))
@@ -230,7 +230,7 @@ def until_the_verdict(host):
     ("living", "accusers", "score", "seconds"),
     [(4, (2,), 0, 4.5), (4, (2, 3), 0, 2.92), (4, (2, 3, 4), 0, 2.0), (2, (2, 3), 0, 2.0), (4, (2,), 1, 9.0)],
 )
-def test_a_suspicion_lasts_by_its_accusers_the_living_hosts_and_this_hosts_health(
+def test_suspicion_timeout_depends_on_accusers_cluster_size_and_local_health(
     living, accusers, score, seconds
 ):
     host = Driven(peers=range(1, living + 1))
@@ -245,7 +245,7 @@ def test_a_suspicion_lasts_by_its_accusers_the_living_hosts_and_this_hosts_healt
 
 
 @pytest.mark.parametrize(("score", "seconds"), [(0, 2.0), (1, 4.0)])
-def test_its_own_suspicion_lasts_by_the_health_that_a_host_had_before_the_probe(score, seconds):
+def test_suspicion_timeout_uses_the_local_health_from_before_the_failed_probe(score, seconds):
     host = Driven(peers=(1,))
     host.swim.health.adjust(score)
     host.probe()
@@ -253,20 +253,20 @@ def test_its_own_suspicion_lasts_by_the_health_that_a_host_had_before_the_probe(
     assert until_the_verdict(host) == seconds
 
 
-def test_another_alive_claim_of_the_suspected_incarnation_does_not_stop_the_verdict():
+def test_alive_claim_at_the_suspected_incarnation_does_not_prevent_failure():
     host = Driven(peers=(1, 2))
     host.receive(2, suspect(1, 2))
     host.observe(claim(1, life=1))
     assert until_the_verdict(host) == 4.5
 
 
-def test_a_suspicion_in_this_hosts_name_is_not_taken_from_others():
+def test_received_suspicion_naming_this_host_as_accuser_is_ignored():
     host = Driven(peers=(1, 2))
     host.receive(2, suspect(1, 0))
     assert (host.state(1), host.flood) == ("alive", [])
 
 
-def test_a_suspect_that_announces_a_restart_is_told_of_as_alive_and_gets_no_verdict():
+def test_suspect_that_announces_a_restart_becomes_alive_and_does_not_fail():
     host, notice = Driven(peers=(1, 2)), Restarting(ONE, INCARNATION_MAX, 500)
     host.receive(2, suspect(1, 2))
     host.receive(2, notice)
@@ -280,14 +280,14 @@ def test_a_suspect_that_announces_a_restart_is_told_of_as_alive_and_gets_no_verd
     [(9, EPOCH), (2, EPOCH), (0, EPOCH), (1, EPOCH - 1), (1, INCARNATION_MAX + 1)],
     ids=["stranger", "failed", "itself", "earlier life", "wild"],
 )
-def test_a_restart_notice_that_is_not_of_a_living_peer_goes_no_further(n, incarnation):
+def test_restart_notice_is_dropped_unless_about_a_live_peers_current_incarnation(n, incarnation):
     host = Driven(peers=(1,))
     host.swim.load(claim(2, EPOCH, Rank.FAILED), host.now)
     host.receive(1, Restarting(host_id(n), incarnation, 5000))
     assert (host.events, host.flood) == ([], [])
 
 
-def test_a_restart_notice_counts_once_by_its_own_incarnation_also_before_the_record_of_that():
+def test_restart_notice_applies_once_per_incarnation_even_before_the_member_record():
     host = Driven(peers=(1, 2))
     first, second = (Restarting(ONE, EPOCH + n, 5000) for n in (0, 1))
     for notice in (first, second, second, first):
@@ -297,7 +297,7 @@ def test_a_restart_notice_counts_once_by_its_own_incarnation_also_before_the_rec
     assert ([notice for notice, _ in host.flood], host.state(1)) == ([first, second], "alive")
 
 
-def test_a_verdict_that_leaves_nobody_to_confirm_another_suspicion_brings_that_verdict_along():
+def test_suspicion_expires_early_when_the_last_possible_accuser_fails():
     host = Driven(peers=(1, 2))
     host.receive(2, suspect(1, 2))
     host.run(0.1)
@@ -322,14 +322,14 @@ INPUTS = {
 
 @pytest.mark.parametrize("name", INPUTS)
 @pytest.mark.parametrize(("late_s", "events"), [(1.0, []), (1.125, [Paused(1.125)])])
-def test_any_input_more_than_a_second_after_the_deadline_shows_a_pause(name, late_s, events):
+def test_input_more_than_a_second_past_the_deadline_reports_a_local_pause(name, late_s, events):
     swim = Driven(peers=(1,)).swim
     INPUTS[name](swim, swim.deadline() + late_s)
     assert swim.take_events() == events
 
 
 @pytest.mark.parametrize("alone", [False, True])
-def test_a_pause_ends_the_probe_and_the_help_that_were_under_way(alone):
+def test_local_pause_cancels_pending_direct_and_indirect_probes(alone):
     host = Driven(peers=(1,))
     host.probe()
     host.receive(2, PingReq(77, ONE))

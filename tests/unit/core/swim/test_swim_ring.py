@@ -20,24 +20,24 @@ def rings(ids):
 
 
 @given(st.sets(st.binary(min_size=16, max_size=16), min_size=2, max_size=40), st.integers(-(2**40), 2**40))
-def test_in_each_period_every_member_is_probed_exactly_once_and_nobody_probes_itself(ids, period):
+def test_each_member_is_probed_by_exactly_one_peer_per_period(ids, period):
     ids = sorted(ids)
     targets = [ring.target(period) for ring in rings(ids)]
     assert sorted(targets) == ids
     assert all(target != me for me, target in zip(ids, targets, strict=True))
 
 
-def test_over_many_periods_a_host_meets_nearly_everybody():
+def test_host_probes_every_peer_over_many_periods():
     ids = [n.to_bytes(16) for n in range(20)]
     ring = rings(ids)[0]
     assert len({ring.target(period) for period in range(200)}) == 19
 
 
-def test_offsets_use_the_whole_range():
+def test_probe_ring_offsets_cover_all_other_members():
     assert {ring_offset(period, 5) for period in range(-50, 50)} == {1, 2, 3, 4}
 
 
-def test_a_host_alone_probes_nobody_and_one_that_left_is_not_probed():
+def test_probe_ring_without_peers_has_no_target():
     ring = ProbeRing(b"a" * 16)
     ring.add(b"a" * 16)
     assert ring.target(7) is None
@@ -48,7 +48,7 @@ def test_a_host_alone_probes_nobody_and_one_that_left_is_not_probed():
 
 
 @given(st.floats(0, 1e9), st.floats(-2e9, 2e9), st.integers(1, 9))
-def test_periods_always_begin_after_now_and_follow_in_order(now, wall_offset, scale):
+def test_probe_periods_start_in_the_future_and_advance_in_order(now, wall_offset, scale):
     clock = PeriodClock(b"h" * 16, wall_offset)
     clock.start(now)
     assert now < clock.starts <= now + PROBE_PERIOD_S * 1.001
@@ -59,7 +59,7 @@ def test_periods_always_begin_after_now_and_follow_in_order(now, wall_offset, sc
         assert abs(clock.starts - at - scale * PROBE_PERIOD_S) < 1e-3
 
 
-def test_periods_that_were_slept_through_are_left_out():
+def test_probe_periods_missed_during_a_pause_are_skipped():
     clock = PeriodClock(b"h" * 16, 0.0)
     clock.start(10.0)
     late, number = clock.starts + 7.5 * PROBE_PERIOD_S, clock.number
@@ -68,7 +68,7 @@ def test_periods_that_were_slept_through_are_left_out():
     assert clock.number == number + 8
 
 
-def test_hosts_with_equal_clocks_count_the_same_periods():
+def test_synchronised_hosts_share_period_numbers_but_stagger_their_probes():
     first, second = PeriodClock(b"a" * 16, 1000.0), PeriodClock(b"b" * 16, 500.0)
     first.start(10.0)
     second.start(510.0)
@@ -76,7 +76,7 @@ def test_hosts_with_equal_clocks_count_the_same_periods():
     assert first.starts != second.starts - 500.0, "but do not all wake at once"
 
 
-def test_all_versions_work_out_the_same_order_targets_and_periods():
+def test_probe_order_and_periods_are_stable_across_releases():
     ring, clock = rings([n.to_bytes(16) for n in range(8)])[0], PeriodClock(bytes(16), 1000.25)
     assert [host[-1] for host in ring.ids()] == [2, 4, 3, 5, 1, 6, 0, 7]
     assert [ring.target(period)[-1] for period in range(6)] == [5, 5, 4, 3, 7, 1]
@@ -84,7 +84,7 @@ def test_all_versions_work_out_the_same_order_targets_and_periods():
     assert (clock.number, round(clock.starts, 3)) == (1010, 10.613)
 
 
-def test_a_period_that_begins_just_now_is_not_the_next_one_however_the_sum_is_rounded():
+def test_next_probe_period_is_correct_at_a_boundary_despite_rounding():
     for n in range(50):
         clock = PeriodClock(n.to_bytes(16), 0.1 * n)
         clock.start(0.0)

@@ -18,16 +18,16 @@ from meshd.core.swim.suspicion import (
     "confirmations,k,expected_ms",
     [(0, 3, 1000), (1, 3, 750), (2, 3, 604), (3, 3, 500), (4, 3, 500), (0, 0, 500), (7, 0, 500), (0, 1, 1000), (1, 1, 500)],
 )  # fmt: skip
-def test_the_timeout_table_of_memberlists_dogpile_test_holds(confirmations, k, expected_ms):
+def test_suspicion_timeouts_match_the_values_of_memberlist(confirmations, k, expected_ms):
     assert round(1000 * timeout(confirmations, k, 0.5, 1.0)) == expected_ms
 
 
 @pytest.mark.parametrize("participants,k", [(1, 0), (2, 0), (3, 1), (4, 2), (5, 2), (1000, 2)])
-def test_no_more_confirmations_are_wanted_than_there_are_others_to_give_them(participants, k):
+def test_required_suspicion_confirmations_are_capped_by_cluster_size(participants, k):
     assert wanted_confirmations(participants) == k
 
 
-def test_each_new_accuser_shortens_it_and_a_repeated_one_does_not():
+def test_only_a_new_accuser_shortens_the_suspicion_timeout():
     suspicion = Suspicion(1, 10.0, 1)
     assert suspicion.accuse(b"a", 2)
     assert suspicion.deadline(2) - 10.0 == SUSPICION_MAX_S
@@ -39,19 +39,19 @@ def test_each_new_accuser_shortens_it_and_a_repeated_one_does_not():
     assert suspicion.deadline(2) - 10.0 == SUSPICION_MIN_S
 
 
-def test_accusers_beyond_the_wanted_ones_are_not_passed_on():
+def test_surplus_suspicion_confirmations_are_not_forwarded():
     suspicion = Suspicion(1, 0.0, 1)
     assert [suspicion.accuse(bytes([n]), 2) for n in range(5)] == [True, True, True, False, False]
 
 
-def test_an_unhealthy_host_gives_more_time():
+def test_poor_local_health_lengthens_the_suspicion_timeout():
     healthy, unhealthy = Suspicion(1, 0.0, 1), Suspicion(1, 0.0, 4)
     for suspicion in (healthy, unhealthy):
         suspicion.accuse(b"a", 2)
     assert unhealthy.deadline(2) == 4 * healthy.deadline(2)
 
 
-def test_the_first_verdict_follows_every_change():
+def test_earliest_suspicion_deadline_follows_every_change():
     all_of_them = Suspicions()
     assert all_of_them.next_expiry(2) == math.inf
     first, second = Suspicion(1, 0.0, 1), Suspicion(1, 1.0, 1)

@@ -37,14 +37,14 @@ def host():
 
 
 @pytest.mark.parametrize("incarnation", [EPOCH, EPOCH + 1])
-def test_a_verdict_about_an_unsuspected_host_is_sent_only_to_that_host(host, incarnation):
+def test_failure_claim_about_an_unsuspected_host_is_sent_only_to_that_host(host, incarnation):
     verdict = claim(2, incarnation, Rank.FAILED)
     assert host.holds(verdict)
     assert host.sends == [(host_id(2), News((verdict,)))]
     assert (host.state(2), host.items, host.flood, host.events) == ("alive", [], [], [])
 
 
-def test_a_refuted_verdict_is_dropped_without_an_event(host):
+def test_refuted_failure_claim_is_dropped_without_an_event(host):
     host.holds(VERDICT)
     host.observe(claim(2, EPOCH + 1))
     host.run(10)
@@ -53,7 +53,7 @@ def test_a_refuted_verdict_is_dropped_without_an_event(host):
     assert not host.happened((MemberSuspect, MemberFailed))
 
 
-def test_an_unanswered_verdict_becomes_a_suspicion_and_is_then_believed(host):
+def test_unrefuted_failure_claim_becomes_a_suspicion_and_is_then_accepted(host):
     host.holds(VERDICT)
     host.run(ASKS_MAX * ASK_INTERVAL_S)
     assert (host.state(2), host.items) == ("suspect", [])
@@ -62,25 +62,25 @@ def test_an_unanswered_verdict_becomes_a_suspicion_and_is_then_believed(host):
     assert (host.state(2), host.items) == ("failed", [VERDICT])
 
 
-def test_a_verdict_at_the_end_of_a_suspicion_is_believed_at_once(host):
+def test_failure_claim_after_a_full_suspicion_period_is_accepted_immediately(host):
     host.receive(1, SUSPICION)
     host.run(SUSPICION_MIN_S)
     assert not host.holds(VERDICT)
 
 
-def test_a_verdict_that_arrives_together_with_its_suspicion_is_held(host):
+def test_failure_claim_arriving_with_its_suspicion_is_deferred(host):
     host.receive(1, SUSPICION)
     assert host.holds(VERDICT)
 
 
-def test_a_pause_of_this_host_does_not_use_up_the_time_to_answer(host):
+def test_local_pause_does_not_shorten_a_suspects_time_to_refute(host):
     host.receive(1, SUSPICION)
     host.holds(VERDICT)
     host.tick_at(host.now + 30)
     assert host.state(2) == "suspect"
 
 
-def test_a_verdict_about_a_restarting_host_is_dropped(host):
+def test_failure_claim_about_a_restarting_host_is_dropped(host):
     host.receive(2, Restarting(host_id(2), EPOCH, 20_000))
     assert host.holds(VERDICT)
     host.run(10)
@@ -92,11 +92,11 @@ def test_a_verdict_about_a_restarting_host_is_dropped(host):
     [claim(2, EPOCH + 1), claim(2, rank=Rank.LEFT), claim(9, rank=Rank.FAILED), claim(0, rank=Rank.FAILED)],
     ids=["alive", "left", "unknown host", "this host"],
 )
-def test_other_member_records_are_not_held(host, item):
+def test_only_failure_claims_about_known_peers_are_deferred(host, item):
     assert not host.holds(item)
 
 
-def test_a_flood_of_verdicts_is_sent_on_only_up_to_the_limit(host):
+def test_forwarding_of_deferred_failure_claims_is_bounded(host):
     for number in range(100, 100 + 2 * HELD_MAX):
         body = MemberFacts(f"host{number}", number.to_bytes(4), 7947, host_id(number))
         host.swim.load(
