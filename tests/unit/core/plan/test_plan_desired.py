@@ -53,7 +53,7 @@ OWN_V6, OWN_MAC = V6[:-1] + b"\3", b"\2own00"
 DUAL = replace(OVERLAY, subnets=(*OVERLAY.subnets, Subnet("fd00::/64", "")))
 
 
-def test_one_overlay_on_two_hosts_is_exactly_this():
+def test_two_host_overlay_has_exactly_the_expected_kernel_state():
     kernel = desired_parts(blue_on_two_hosts().view())[BLUE].kernel
     assert kernel.elements  # which ones: test_plan_firewall.py
     kernel.elements = {}
@@ -102,7 +102,7 @@ def test_one_overlay_on_two_hosts_is_exactly_this():
     )
 
 
-def test_an_endpoint_with_two_families_has_a_neighbour_for_each():
+def test_dual_stack_endpoint_has_a_neighbour_entry_per_family():
     world = blue_on_two_hosts()
     world.networks[BLUE] = msgspec.structs.replace(
         OVERLAY, subnets=(*OVERLAY.subnets, Subnet("fd00::/64", "fd00::1"))
@@ -122,7 +122,7 @@ def test_an_endpoint_with_two_families_has_a_neighbour_for_each():
     assert sum(key.where == "self" for key in kernel.fdb) == 1
 
 
-def test_a_v6_underlay_gives_v6_tunnels():
+def test_ipv6_underlay_uses_ipv6_vteps():
     vteps = {A: bytes.fromhex("20010db8" + "00" * 11 + "01"), B: bytes.fromhex("20010db8" + "00" * 11 + "02")}
     world = blue_on_two_hosts(hosts={host: facts(vtep) for host, vtep in vteps.items()})
     kernel = desired_parts(world.view())[BLUE].kernel
@@ -130,7 +130,7 @@ def test_a_v6_underlay_gives_v6_tunnels():
     assert vteps[B] in {target.dst for target in kernel.fdb.values()}
 
 
-def test_a_bridge_network_needs_neither_endpoints_nor_hosts_nor_tunnels():
+def test_empty_bridge_network_has_only_a_bridge_and_gateway_address():
     world = World(hosts={})
     world.networks[LAN] = BRIDGE
     kernel = desired_parts(world.view())[LAN].kernel
@@ -140,7 +140,7 @@ def test_a_bridge_network_needs_neither_endpoints_nor_hosts_nor_tunnels():
     assert not kernel.fdb
 
 
-def test_a_bridge_network_switches_between_its_endpoints():
+def test_bridge_network_endpoint_gets_a_port_and_a_local_fdb_entry():
     world = World()
     world.networks[LAN] = BRIDGE
     id_ = world.endpoint("job", LAN, A, "172.20.0.2")
@@ -152,7 +152,7 @@ def test_a_bridge_network_switches_between_its_endpoints():
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_of_a_network_that_is_the_lan_only_own_endpoints_devices_are_wanted(driver):
+def test_lan_network_needs_only_the_devices_of_local_endpoints(driver):
     world = World()
     world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     world.endpoint("job", RED, A, "10.9.0.2")
@@ -168,14 +168,14 @@ def test_of_a_network_that_is_the_lan_only_own_endpoints_devices_are_wanted(driv
 
 
 @pytest.mark.parametrize("driver", ["none", "host"])
-def test_a_network_without_a_bridge_of_ours_needs_nothing(driver):
+def test_none_and_host_drivers_need_no_kernel_objects(driver):
     world = World()
     world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     world.endpoint("job", RED, A, "10.9.0.2")
     assert desired(world.view()) == Kernel()
 
 
-def test_endpoints_that_are_kept_apart_have_isolated_ports_and_no_way_by_the_gateway():
+def test_isolate_ports_blocks_both_bridged_and_routed_endpoint_traffic():
     world = World()
     world.networks[LAN] = msgspec.structs.replace(BRIDGE, options={"isolate-ports": "yes"})
     pair = [world.endpoint(name, LAN, A, f"172.20.0.{n}") for n, name in enumerate(("one", "two"), 2)]
@@ -196,7 +196,7 @@ def test_an_overlay_without_a_local_endpoint_is_not_programmed():
     assert desired(world.view()) == Kernel()
 
 
-def test_a_failed_hosts_rows_stay_because_membership_is_no_input():
+def test_remote_entries_depend_on_records_not_on_host_liveness():
     # The view has no place where a verdict could enter; a failed host's records are what they were.
     assert not {name for name in View.__struct_fields__ if "alive" in name or "member" in name}
     world = blue_on_two_hosts()
@@ -205,7 +205,7 @@ def test_a_failed_hosts_rows_stay_because_membership_is_no_input():
     assert desired(world.view()).neigh == {}
 
 
-def test_an_internal_networks_bridge_has_the_name_server_for_gateway_and_only_its_answers_find_in():
+def test_internal_network_bridge_has_only_the_dns_address_and_reply_route():
     world = blue_on_two_hosts()
     world.networks[BLUE] = msgspec.structs.replace(OVERLAY, internal=True)
     kernel = desired_parts(world.view())[BLUE].kernel
@@ -216,7 +216,7 @@ def test_an_internal_networks_bridge_has_the_name_server_for_gateway_and_only_it
     assert len(kernel.neigh) == 1
 
 
-def test_an_endpoint_that_moved_here_has_no_remote_rows_left():
+def test_endpoint_moved_to_this_host_has_no_remote_entries():
     world = blue_on_two_hosts()
     world.endpoint("db", BLUE, A, "10.1.0.66")
     kernel = desired_parts(world.view())[BLUE].kernel
@@ -255,7 +255,7 @@ def with_a_local_mac(world):
         (with_a_local_mac, "db", "same address or MAC"),
     ],
 )
-def test_an_endpoint_that_cannot_be_reached_has_no_rows_and_a_finding(spoil, left_out, word):
+def test_unreachable_or_conflicting_endpoint_is_reported_and_not_programmed(spoil, left_out, word):
     world = blue_on_two_hosts()
     spoil(world)
     part = desired_parts(world.view())[BLUE]
@@ -270,7 +270,7 @@ def test_an_endpoint_that_cannot_be_reached_has_no_rows_and_a_finding(spoil, lef
     assert len(part.kernel.neigh) == len(survivors)
 
 
-def test_a_record_of_this_machine_under_another_identity_is_skipped_without_alarm():
+def test_endpoint_of_a_peer_with_this_hosts_vtep_is_silently_skipped():
     world = blue_on_two_hosts()
     world.hosts[B] = facts(HOSTS[A].vtep)
     part = desired_parts(world.view())[BLUE]
@@ -278,7 +278,7 @@ def test_a_record_of_this_machine_under_another_identity_is_skipped_without_alar
     assert part.kernel.neigh == {}
 
 
-def test_what_is_not_known_yet_is_marked_so_that_nothing_is_torn_down_for_it():
+def test_network_with_missing_records_is_marked_unknown():
     world = blue_on_two_hosts()
     del world.networks[BLUE]
     assert desired_parts(world.view())[BLUE].unknown
@@ -297,14 +297,14 @@ def test_what_is_not_known_yet_is_marked_so_that_nothing_is_torn_down_for_it():
         (msgspec.structs.replace(OVERLAY, mtu=0), bytes(15) + b"\x01", 1430),
     ],
 )
-def test_every_device_has_the_networks_mtu_or_what_the_underlay_leaves(network, vtep, mtu):
+def test_device_mtu_is_the_network_mtu_or_derives_from_the_underlay(network, vtep, mtu):
     world = blue_on_two_hosts()
     world.networks[BLUE] = network
     world.hosts[A] = facts(vtep)
     assert {link.mtu for link in desired_parts(world.view())[BLUE].kernel.links.values()} == {mtu}
 
 
-def test_a_local_endpoint_of_an_earlier_boot_has_no_link_but_keeps_the_network():
+def test_endpoint_from_before_a_reboot_has_no_veth_but_keeps_its_network():
     world = blue_on_two_hosts()
     world.attachments.clear()
     kernel = desired_parts(world.view())[BLUE].kernel
@@ -312,7 +312,7 @@ def test_a_local_endpoint_of_an_earlier_boot_has_no_link_but_keeps_the_network()
     assert len(kernel.neigh) == 1
 
 
-def test_the_whole_is_its_networks_and_a_firewall():
+def test_desired_state_combines_all_networks_and_the_firewall():
     world = blue_on_two_hosts()
     world.networks[LAN] = BRIDGE
     view = world.view()
@@ -325,7 +325,7 @@ def test_the_whole_is_its_networks_and_a_firewall():
     assert all(link.alias.startswith(f"meshd:{MARK}:") for link in whole.links.values())
 
 
-def test_frames_for_all_go_once_to_each_host_with_endpoints_there_where_asked_for():
+def test_broadcast_network_has_one_flood_entry_per_host_with_endpoints():
     world = blue_on_two_hosts()
     world.endpoint("db2", BLUE, B, "10.1.0.67")
     world.networks[BLUE] = msgspec.structs.replace(OVERLAY, broadcast=True)
@@ -337,7 +337,7 @@ def test_frames_for_all_go_once_to_each_host_with_endpoints_there_where_asked_fo
     assert (port.bcast_flood, port.mcast_flood, port.flood, port.neigh_suppress) == (True, True, False, True)
 
 
-def test_who_keeps_an_address_that_several_claim_does_not_depend_on_the_order_of_arrival():
+def test_address_conflict_winner_is_independent_of_arrival_order():
     world = blue_on_two_hosts()
     world.endpoint("here", BLUE, B, "10.1.0.2")  # a local endpoint's: that keeps it
     for name, host, ips in (
@@ -358,7 +358,7 @@ def test_who_keeps_an_address_that_several_claim_does_not_depend_on_the_order_of
         )
 
 
-def test_a_network_with_virtual_addresses_lets_every_port_claim_them_and_its_tunnel_carry_the_claims():
+def test_virtual_ips_are_allowed_on_every_port_and_disable_arp_suppression():
     world = blue_on_two_hosts()
     plain = desired_parts(world.view())[BLUE].kernel
     options = {"vip": "10.1.0.240,fd00::f0"}
@@ -381,18 +381,18 @@ def test_a_network_with_virtual_addresses_lets_every_port_claim_them_and_its_tun
     )
 
 
-def test_what_leads_outside_is_told_by_family():
+def test_networks_with_egress_are_listed_per_address_family():
     dark = msgspec.structs.replace(OVERLAY, name="dark", internal=True)
     lan = Network("lan", "macvlan", OVERLAY.subnets)
     assert [*networks_with_egress([OVERLAY, dark, lan], 4)] == [OVERLAY.name]
     assert [*networks_with_egress([OVERLAY, dark, lan], 6)] == []
 
 
-def test_a_network_with_both_families_leads_outside_by_both():
+def test_dual_stack_network_has_egress_in_both_families():
     assert [*networks_with_egress([DUAL], 4)] == [*networks_with_egress([DUAL], 6)] == ["blue"]
 
 
-def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
+def test_lan_bridge_is_a_single_device_with_no_fixed_mtu():
     view = replace(World().view(), bridges={LAN: Bridge("br0", b"\2abcde")})
     link = Link("br0", "bridge", f"meshd:c1c2c3c4:{'33' * 16}:lan", 0, mac=b"\2abcde")
     assert desired_parts(view)[LAN].kernel == Kernel(links={"br0": link})
@@ -401,7 +401,7 @@ def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
 @pytest.mark.parametrize(
     ("network", "hosts"), [(BRIDGE, HOSTS), (OVERLAY, {}), (OVERLAY, {A: replace(HOSTS[A], underlay_mtu=0)})]
 )
-def test_without_a_tunnel_or_a_known_underlay_the_mtu_is_ethernets(network, hosts):
+def test_mtu_defaults_to_1500_without_a_tunnel_or_known_underlay(network, hosts):
     assert network_mtu(World(hosts=hosts).view(), replace(network, mtu=0)) == 1500
 
 
@@ -419,7 +419,7 @@ def with_the_host(network, *ips):
     return world
 
 
-def test_the_host_on_an_overlay_has_a_device_of_its_own_with_the_routes():
+def test_host_access_on_an_overlay_uses_a_dedicated_veth_pair():
     kernel = desired(with_the_host(DUAL, "10.1.0.3", OWN_V6).view())
     own, bridge, port = "mox11111111", "mo11111111", names.veth(id_of("own"))
     assert kernel.links[own] == Link(
@@ -440,7 +440,7 @@ def test_the_host_on_an_overlay_has_a_device_of_its_own_with_the_routes():
     assert pairs | {element(which, own.encode()) for which in ("bridges", "ways")} <= kernel.elements.keys()
 
 
-def test_the_host_on_a_macvlan_network_has_a_route_to_each_endpoint_here_in_its_family():
+def test_host_access_on_macvlan_adds_a_route_to_each_local_endpoint():
     world = with_the_host(replace(DUAL, driver="macvlan", options={"mode": "vepa"}), "10.1.0.3")
     part, shim, source = desired_parts(world.view())[BLUE], "ms11111111", ip4("10.1.0.3")
     link = Link(
@@ -451,7 +451,7 @@ def test_the_host_on_a_macvlan_network_has_a_route_to_each_endpoint_here_in_its_
     assert part.local.keys() == {*map(id_of, ("web", "own", "old"))}
 
 
-def test_of_an_unknown_network_only_containers_here_are_guarded():
+def test_unknown_network_gets_firewall_elements_only_for_local_containers():
     world = with_the_host(DUAL, "10.1.0.3")
     world.networks.clear()
     world.endpoint("far", RED, B, "10.2.0.2")
@@ -463,7 +463,7 @@ def test_of_an_unknown_network_only_containers_here_are_guarded():
     assert (parts[RED].unknown, parts[RED].omitted) == (False, {})
 
 
-def test_a_network_without_a_default_route_has_its_gateway_and_the_name_server_of_each_family():
+def test_network_without_a_default_route_keeps_gateway_and_dns_addresses():
     world = blue_on_two_hosts()
     world.networks[BLUE] = replace(DUAL, options={"default-route": "no"})
     kernel, v4, v6 = desired(world.view()), ip4("169.254.53.53"), bytes.fromhex("fd53" + "00" * 13 + "53")
@@ -479,7 +479,7 @@ def test_a_network_without_a_default_route_has_its_gateway_and_the_name_server_o
     ]
 
 
-def test_the_whole_has_every_bridge_and_a_firewall_also_beside_a_network_on_the_lan():
+def test_macvlan_network_does_not_displace_bridges_or_the_firewall():
     world = World()
     world.networks[RED] = replace(OVERLAY, driver="macvlan")
     job = world.endpoint("job", RED, A, "10.1.0.2")
@@ -498,14 +498,14 @@ def test_the_whole_has_every_bridge_and_a_firewall_also_beside_a_network_on_the_
         ("overlay", Route("mox11111111", b"\xfd\1" + bytes(14), OWN_V6, 64)),
     ],
 )
-def test_the_hosts_own_device_has_its_address_and_routes_in_ipv6_too(driver, route):
+def test_host_access_device_gets_ipv6_addresses_and_routes(driver, route):
     network = replace(DUAL, driver=driver, subnets=(*DUAL.subnets, Subnet("fd01::/64", "")))
     kernel = desired(with_the_host(network, "10.1.0.3", OWN_V6).view())
     assert [each for each in kernel.routes if len(each.ip) == 16] == [route]
     assert Addr(route.dev, OWN_V6, route.prefix or 128) in kernel.addrs
 
 
-def test_a_container_may_send_what_its_network_allows_and_what_it_was_allowed_itself():
+def test_firewall_combines_network_and_endpoint_allow_options():
     world, web = blue_on_two_hosts(), id_of("web")
     before = desired(world.view()).elements.keys()
     world.networks[BLUE] = replace(OVERLAY, options={"allow": "router-advertisements"})
@@ -517,20 +517,20 @@ def test_a_container_may_send_what_its_network_allows_and_what_it_was_allowed_it
     }
 
 
-def test_tunnels_and_tables_have_the_ports_of_this_hosts_settings():
+def test_vxlan_devices_and_firewall_use_the_configured_ports():
     kernel = desired(replace(blue_on_two_hosts().view(), vxlan_port=8472, gossip_port=7000))
     assert kernel.links["mv11111111"].vxlan.port == 8472
     assert "udp dport 8472 goto m_vxlan" in kernel.firewall
     assert "tcp dport { 7000, 7947 }" in kernel.firewall
 
 
-def test_a_host_failed_for_days_is_still_let_in():
+def test_long_failed_host_stays_in_the_firewall_member_set():
     world = blue_on_two_hosts()
     world.aged = {B}
     assert element("members4", ip4("192.0.2.2")) in desired(world.view()).elements
 
 
-def test_a_bridge_network_and_one_without_a_default_route_lead_outside_too():
+def test_bridge_network_and_network_without_a_default_route_have_egress():
     assert [*networks_with_egress([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4)] == [
         "lan",
         "blue",
@@ -538,7 +538,7 @@ def test_a_bridge_network_and_one_without_a_default_route_lead_outside_too():
 
 
 @pytest.mark.parametrize("options", [{"default-route": "yes"}, {"isolate-ports": "no"}])
-def test_an_option_that_says_the_default_changes_nothing(options):
+def test_option_set_to_its_default_leaves_the_desired_state_unchanged(options):
     plain, said = blue_on_two_hosts(), blue_on_two_hosts()
     plain.networks[BLUE], said.networks[BLUE] = BRIDGE, replace(BRIDGE, options=options)
     assert desired(said.view()) == desired(plain.view())
@@ -547,7 +547,7 @@ def test_an_option_that_says_the_default_changes_nothing(options):
 @pytest.mark.parametrize(
     "network", [BRIDGE, replace(OVERLAY, broadcast=True), replace(OVERLAY, options={"vip": "10.1.0.9"})]
 )
-def test_every_tunnel_port_is_locked_and_only_overlays_have_neighbour_entries(network):
+def test_vxlan_ports_are_locked_and_only_overlays_have_neighbour_entries(network):
     world = blue_on_two_hosts()
     world.networks[BLUE] = network
     kernel = desired(world.view())

@@ -21,7 +21,7 @@ def world(**more):
 
 
 @pytest.mark.parametrize("vtep", [ip4("192.0.2.2"), bytes(16)])
-def test_both_ends_are_in_the_tunnel_whatever_the_underlay(vtep):
+def test_encrypted_network_uses_wireguard_addresses_as_vteps(vtep):
     made = world()
     made.hosts[B] = facts(vtep)
     kernel = desired_parts(made.view())[BLUE].kernel
@@ -29,19 +29,19 @@ def test_both_ends_are_in_the_tunnel_whatever_the_underlay(vtep):
     assert {target.dst for target in kernel.fdb.values()} == {None, THERE}
 
 
-def test_what_is_for_all_goes_by_the_tunnel_too():
+def test_encrypted_network_floods_broadcasts_through_wireguard():
     kernel = desired_parts(world(broadcast=True).view())[BLUE].kernel
     assert kernel.fdb[FdbKey("mv11111111", BROADCAST, "self", THERE)].dst == THERE
     assert ip4("192.0.2.2") not in {target.dst for target in kernel.fdb.values()}
 
 
-def test_its_number_is_known_to_the_rule_that_takes_its_frames_by_the_tunnel_alone():
+def test_encrypted_vni_is_in_the_firewalls_wireguard_only_set():
     number = (5001).to_bytes(3, "big")
     assert element("encrypted", number) in desired(world().view()).elements
     assert element("encrypted", number) not in desired(blue_on_two_hosts().view()).elements
 
 
-def test_an_internal_one_has_the_guards_of_both():
+def test_internal_encrypted_network_gets_both_firewall_restrictions():
     assert {of.set for of in desired(world(internal=True).view()).elements} >= {
         "internal",
         "vnis",
@@ -49,13 +49,13 @@ def test_an_internal_one_has_the_guards_of_both():
     }
 
 
-def test_no_row_leads_to_a_host_failed_for_days_nor_to_this_machine():
+def test_no_neighbour_entry_points_to_a_long_failed_host_or_a_clone():
     aged, clone = world(), world()
     aged.aged, clone.hosts[B] = {B}, clone.hosts[A]
     assert desired(aged.view()).neigh == desired(clone.view()).neigh == {}
 
 
-def test_the_host_routes_its_subnets_by_the_local_table_unless_it_is_internal():
+def test_encrypted_subnets_are_routed_in_the_local_table_unless_internal():
     def pinned(made):
         return {(r.dev, r.ip) for r in desired(made.view()).routes if r.table == tunnel.LOCAL_TABLE}
 

@@ -8,7 +8,7 @@ from tests.plan_world import B, C
 HOUR = 3600.0
 
 
-def test_a_host_is_failed_since_it_was_first_seen_so_and_being_alive_between_starts_anew():
+def test_failure_time_is_first_seen_time_and_resets_on_recovery():
     since = failed_since({}, [B], 10.0)
     since = failed_since(since, [B, C], 20.0)
     assert since == {B: 10.0, C: 20.0}
@@ -25,5 +25,7 @@ def test_a_host_is_failed_since_it_was_first_seen_so_and_being_alive_between_sta
         (1e9, 72 * HOUR, False, set()),  # this host is the one cut off
     ],
 )
-def test_rows_age_by_the_hour(now, age_s, others_alive, expected):
+def test_failed_host_expires_after_the_age_limit_unless_this_host_is_isolated(
+    now, age_s, others_alive, expected
+):
     assert long_failed({B: 0.0, C: 20 * HOUR}, now, age_s, others_alive=others_alive) == expected

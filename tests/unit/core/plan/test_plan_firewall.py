@@ -40,7 +40,7 @@ def in_a_namespace(*commands, stdin):
     )
 
 
-def test_the_rules_depend_on_two_ports_and_nothing_else():
+def test_firewall_rules_depend_only_on_the_gossip_and_vxlan_ports():
     world = blue_on_two_hosts()
     few = desired(world.view()).firewall
     for n in range(3, 60):
@@ -51,7 +51,7 @@ def test_the_rules_depend_on_two_ports_and_nothing_else():
     assert "tcp dport 7000 iifname @m_bridges drop" in table(gossip=7000)
 
 
-def test_on_another_port_the_tables_have_another_name_and_no_cluster_s_containers_speak_for_its_host():
+def test_custom_port_renames_the_tables_and_blocks_containers_from_all_cluster_ports():
     text = table(gossip=7000, vxlan=8472)
     assert "table inet meshd-8472 {" in text
     assert "table bridge meshd-8472 {" in text
@@ -61,7 +61,7 @@ def test_on_another_port_the_tables_have_another_name_and_no_cluster_s_container
     assert "udp dport 8472 goto m_vxlan" in text
 
 
-def test_without_networks_there_is_neither_table_nor_element():
+def test_host_without_networks_has_no_firewall_tables():
     world = blue_on_two_hosts()
     world.networks.clear()
     world.release("web")
@@ -69,7 +69,7 @@ def test_without_networks_there_is_neither_table_nor_element():
     assert (kernel.firewall, kernel.elements) == ("", {})
 
 
-def test_a_network_its_members_and_an_endpoint_are_elements():
+def test_networks_members_and_endpoints_become_nftables_set_elements():
     host_if = names.veth(id_of("web"))
     mac = names.endpoint_mac(id_of("web")).hex(":")
     assert said(desired(blue_on_two_hosts().view()).elements) == {
@@ -96,18 +96,18 @@ def test_an_endpoint_with_v6_may_use_its_own_link_local_address():
     assert [one.rpartition(" ")[2] for one in found["targets6"]] == ips
 
 
-def test_an_internal_network_is_marked_so_and_a_bridge_network_has_no_vni():
+def test_internal_network_is_in_the_internal_set_and_a_bridge_has_no_vni():
     inside = Network("dark", "overlay", (Subnet("10.1.16.0/20", ""),), vni=5002, internal=True)
     assert said(firewall.network_elements("mo2", inside, ["mox2"]))["internal"] == ['"mo2"', '"mox2"']
     assert set(said(firewall.network_elements("mo33333333", BRIDGE))) == {"bridges", "ways", "same"}
 
 
 @pytest.mark.parametrize("name", ["bridges", "ways"])
-def test_an_element_knows_its_device(name):
+def test_device_name_is_extracted_from_a_set_element(name):
     assert elements.device(elements.element(name, b"mo11111111")) == "mo11111111"
 
 
-def test_a_v6_member_is_in_a_set_of_its_own():
+def test_ipv6_member_is_in_a_separate_nftables_set():
     world = blue_on_two_hosts(hosts={**HOSTS, B: facts(bytes.fromhex("20010db8000000000000000000000002"))})
     found = said(desired(world.view()).elements)
     assert (found["members6"], found["members4"]) == (["2001:db8::2"], ["192.0.2.1", "192.0.2.3"])
@@ -124,19 +124,19 @@ PUBLISHED = {
 
 
 @pytest.mark.parametrize("text", PUBLISHED)
-def test_a_published_port_is_an_element_that_leads_to_the_endpoint(text):
+def test_published_port_becomes_a_dnat_map_element(text):
     found = said(desired(published(text).view()).elements)
     assert {name: listed for name, listed in found.items() if name[:3] in ("pub", "eve")} == PUBLISHED[text]
 
 
-def test_both_families_lead_to_the_address_of_their_own():
+def test_published_port_maps_to_the_endpoint_address_of_the_same_family():
     world = published("8080:80/tcp", ips=("10.1.0.2", bytes.fromhex("fd000001000000000000000000000002")))
     found = said(desired(world.view()).elements)
     assert found["everywhere6"] == ["tcp . 8080 : fd00:1::2 . 80"]
     assert found["everywhere4"] == ["tcp . 8080 : 10.1.0.2 . 80"]
 
 
-def test_what_a_later_version_published_keeps_this_one_from_nothing_else():
+def test_published_port_with_an_unknown_protocol_is_ignored():
     """A daemon that was rolled back did not start."""
     assert (
         desired(published("9:9/quic", "8080:80/tcp").view()).elements
@@ -144,12 +144,12 @@ def test_what_a_later_version_published_keeps_this_one_from_nothing_else():
     )
 
 
-def test_a_bridge_takes_loopback_addresses_only_while_something_is_published():
+def test_bridge_has_route_localnet_only_while_a_port_is_published():
     assert desired(published("8080:80/tcp").view()).links["mo11111111"].localnet
     assert not desired(published().view()).links["mo11111111"].localnet
 
 
-def test_another_hosts_published_port_is_no_business_of_this_one():
+def test_remote_endpoints_published_port_adds_no_local_dnat():
     world = blue_on_two_hosts()
     id_ = world.endpoint("db", BLUE, B, "10.1.0.66")
     world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=("8080:80/tcp",))
@@ -159,7 +159,7 @@ def test_another_hosts_published_port_is_no_business_of_this_one():
 ROUTED_V6 = bytes.fromhex("20010db8007700000000000000000002")
 
 
-def test_a_routed_familys_addresses_leave_as_they_are_and_are_asked_for_what_they_publish():
+def test_routed_address_skips_masquerading_and_opens_its_published_ports():
     listed = ("8080:80/tcp", "0.0.0.0:53:53/udp", "[2001:db8::1]:9000:90/udp")
     world = published(*listed, ips=("10.1.0.2", ROUTED_V6))
     before = desired(world.view()).elements
@@ -173,7 +173,7 @@ def test_a_routed_familys_addresses_leave_as_they_are_and_are_asked_for_what_the
 
 
 @pytest.mark.parametrize("there", [10, 400])
-def test_one_more_endpoint_is_the_same_few_elements_however_many_there_are(there):
+def test_new_endpoint_adds_a_constant_number_of_set_elements(there):
     world = blue_on_two_hosts()
     for n in range(there):
         world.endpoint(f"e{n}", BLUE, A, ip4(f"10.1.{1 + n // 250}.{n % 250}"))
@@ -204,7 +204,7 @@ def everything():
 
 
 @pytest.mark.namespaces
-def test_nft_accepts_the_tables_and_accepts_them_again_over_themselves():
+def test_nft_loads_and_reloads_the_firewall_tables():
     text = firewall.script(table(), everything())
     replace = "".join(f"table {f} meshd\ndelete table {f} meshd\n" for f in ("inet", "bridge")) + text
     twice = in_a_namespace("nft -f - ", "nft list ruleset >&2", stdin=replace + replace)
@@ -235,18 +235,18 @@ def test_nft_lists_the_rules_as_they_were_written():
     ("vxlan", "whose"),
     [(4789, "tcp dport 7947 iifname @m_bridges drop"), (8472, 'tcp dport 7947 iifname "mo*" drop')],
 )
-def test_the_hosts_own_ports_are_closed_to_all_containers_only_on_another_port(vxlan, whose):
+def test_custom_vxlan_port_blocks_gossip_from_containers_of_every_cluster(vxlan, whose):
     assert whose in table(vxlan=vxlan).partition("chain m_containers")[2]
     assert ('iifname "mo*" oifname' in table(vxlan=vxlan)) == (vxlan != 4789)
 
 
-def test_each_set_is_in_one_table_and_there_is_no_element_without_tables():
+def test_set_names_are_unique_and_elements_need_their_tables():
     declared = re.findall(r"\t(?:set|map) (\w+) \{", table())
     assert len(declared) == len({*declared})
     assert firewall.script("", everything()) == ""
 
 
-def test_an_endpoint_that_publishes_is_known_by_its_own_addresses_in_both_families():
+def test_publishing_endpoint_gets_hairpin_elements_in_both_families():
     found = said(everything())
     assert found == found | {
         "selves4": ["10.1.0.2 . 10.1.0.2"], "selves6": ["::2 . ::2"], "routed4": ["10.1.0.2"], "open4": ["10.1.0.2 . tcp . 80"],
@@ -257,13 +257,13 @@ def test_only_a_bridge_network_isolates_its_ports():
     assert not firewall.isolates_ports(Network("blue", "overlay", (), options={"isolate-ports": "yes"}))
 
 
-def test_a_key_is_padded_only_where_it_has_several_fields_and_is_shown_without_data():
+def test_only_concatenated_set_keys_are_padded():
     assert elements.element("vnis", b"abc").key == b"abc"
     port = elements.element("everywhere4", b"\x84", b"\0\x50")
     assert (port.key, elements.text(port)) == (b"\x84\0\0\0\0\x50\0\0", "sctp . 80")
 
 
-def test_a_port_published_for_one_family_is_open_in_that_one_alone():
+def test_port_published_for_one_family_is_open_only_in_that_family():
     world = published("0.0.0.0:53:53/udp", "[::]:64-65:54-55/udp", ips=("10.1.0.2", ROUTED_V6))
     assert said(firewall.routed_elements(world.endpoints[id_of("web")], {4, 16})) == {
         "routed4": ["10.1.0.2"],
@@ -273,7 +273,7 @@ def test_a_port_published_for_one_family_is_open_in_that_one_alone():
     }
 
 
-def test_an_unknown_network_is_closed_in_whatever_order_its_devices_are_found():
+def test_unknown_network_is_firewalled_regardless_of_device_order():
     links = [*desired(blue_on_two_hosts().view()).links.values()]
     for order in (links, links[::-1]):
         assert said(firewall.closed_elements(order)).keys() == {"bridges", "ways", "same", "internal", "vnis"}
@@ -290,7 +290,7 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
     }
 
 
-def test_elements_are_written_in_a_settled_order():
+def test_set_elements_are_written_in_sorted_order():
     assert elements.commands(
         firewall.member_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
     ) == ("add element inet t m_members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t m_members6 { :: }\n")
@@ -300,7 +300,7 @@ def chains(text):
     return dict(re.findall(r"\tchain (\w+) \{\n(.*?)\n\t\}", text, re.DOTALL))
 
 
-def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addresses():
+def test_firewall_has_no_unused_chains_or_sets_except_the_vip_sets():
     for text in table().split("table bridge"):
         inner = {name for name, rules in chains(text).items() if " hook " not in rules}
         assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
@@ -308,7 +308,7 @@ def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addr
         assert {*re.findall(r"@(\w+)\s", text)} == declared - {"m_vips4", "m_vips6"}
 
 
-def test_what_is_routed_meets_the_same_rules_in_both_families_but_for_the_loopback():
+def test_ipv4_and_ipv6_rules_match_except_for_loopback():
     text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
     text = text.replace("hoplimit", "ttl")
     for name, body in chains(text).items():

@@ -31,7 +31,7 @@ def overlaps(own, others=()):
     return found
 
 
-def test_only_the_documented_claims_overlap():
+def test_kernel_resources_overlap_with_other_software_only_as_documented():
     assert overlaps(ON_HOST, NEIGHBOURS) == set().union(*(units(*each[:3]) for each in OVERLAPS))
     assert overlaps(IN_CONTAINERS) == set()
 
@@ -48,12 +48,12 @@ def test_only_the_documented_claims_overlap():
         (Space.ZONE, 52, set()),
     ],
 )
-def test_a_new_claim_that_overlaps_is_found(space, value, owners):
+def test_new_overlapping_kernel_resource_is_detected(space, value, owners):
     found = overlaps([Claim("meshd", space, value, "")], (*ON_HOST, *NEIGHBOURS))
     assert {owner for owner, *_ in found} == owners
 
 
-def test_every_chosen_number_is_listed():
+def test_every_reserved_kernel_number_is_in_the_inventory():
     listed = {each.value for each in (*ON_HOST, *IN_CONTAINERS)}
     listed |= {each.start for each in listed if isinstance(each, range)}
     for name, value in vars(reserved_numbers).items():
@@ -62,6 +62,6 @@ def test_every_chosen_number_is_listed():
 
 
 @pytest.mark.slow
-def test_an_idle_daemon_does_not_load_the_lists():
+def test_daemon_does_not_import_the_resource_inventory():
     code = "import sys, meshd.daemon; sys.exit('meshd.core.plan.inventory' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -68,7 +68,7 @@ def test_an_address_that_is_claimed_twice_has_at_most_one_route():
 
 
 @pytest.mark.parametrize("released", ["db", "web"])
-def test_routes_come_and_go_with_the_endpoints_at_either_end(released):
+def test_lan_routes_require_both_a_local_and_a_remote_endpoint(released):
     world, cache = cluster(), KernelCache()
 
     def changed(name, kind):
@@ -81,7 +81,7 @@ def test_routes_come_and_go_with_the_endpoints_at_either_end(released):
     assert changed(released, DelRoute) == BOTH
 
 
-def test_the_operator_is_told_the_route_to_add_or_the_address_that_is_missing():
+def test_routing_advice_names_the_route_to_add_or_the_missing_address():
     v4, v6 = lanroutes.advice("eth1", HERE[:1], map(packed, ("10.1.0.2", "fd01::2")))
     assert v4.endswith("ip route add 10.1.0.2 via 192.0.2.1")
     assert "give eth1 an IPv6 address" in v6

@@ -35,11 +35,11 @@ def test_a_device_is_named_by_its_kind_and_eight_digits_of_its_id(make, id_, nam
     "name",
     ["lo", "eth0", "mo0123456", "mo012345678", "mo0123456g", "mz01234567", "mo", "mox0123456", "mx01234567"],
 )
-def test_other_names_are_not_taken_for_ours(name):
+def test_foreign_device_names_are_not_recognised_as_ours(name):
     assert not names.is_ours(name)
 
 
-def test_every_mac_is_unicast_and_locally_administered_and_different():
+def test_generated_macs_are_unicast_locally_administered_and_distinct():
     macs = {
         names.endpoint_mac(ENDPOINT),
         names.gateway_mac(NETWORK),
@@ -59,7 +59,7 @@ def test_macs_are_the_same_in_every_release():
     assert names.lan_bridge_mac(bytes(16)).hex() == "022c2f6318b1"
 
 
-def test_the_mark_names_cluster_and_network_and_is_read_back():
+def test_device_alias_round_trips_the_cluster_and_network_ids():
     mark = names.cluster_mark(bytes.fromhex("c1c2c3c4" + "00" * 12))
     assert names.alias(mark, NETWORK) == "meshd:c1c2c3c4:0123456789abcdef0123456789abcdef"
     assert names.alias_network(names.alias(mark, NETWORK), mark) == NETWORK
@@ -72,12 +72,12 @@ def test_the_mark_names_cluster_and_network_and_is_read_back():
     assert names.alias_network("uplink to rack 4", mark) is None
 
 
-def test_tables_are_named_by_the_port():
+def test_nftables_table_name_encodes_a_custom_vxlan_port():
     assert (names.table(VXLAN_PORT), names.table(8472)) == ("meshd", "meshd-8472")
     assert [names.vxlan_port(names.table(port)) for port in (VXLAN_PORT, 8472)] == [VXLAN_PORT, 8472]
 
 
-def test_a_containers_device_is_told_from_others_and_from_another_clusters():
+def test_only_this_clusters_container_device_alias_yields_an_endpoint_id():
     mark = "0badcafe"
     ours = names.container_device_alias(mark, NETWORK, ENDPOINT)
     assert names.alias_endpoint(ours, mark) == ENDPOINT
@@ -91,5 +91,5 @@ def test_a_containers_device_is_told_from_others_and_from_another_clusters():
     assert {names.alias_endpoint(text, mark) for text in others} == {None}
 
 
-def test_an_operators_bridge_is_known_by_both_ends_of_its_alias():
+def test_lan_bridge_is_recognised_by_alias_prefix_and_suffix():
     assert [*map(names.is_lan_bridge, ("meshd:0:1:lan", "meshd:0:1", "office:lan"))] == [True, False, False]

@@ -14,7 +14,7 @@ FEW = st.integers(1, 12)  # MACs and addresses: so that some are claimed twice
 
 
 @pytest.mark.parametrize("third", [HOSTS[C], HOSTS[B]], ids=["apart", "at one address"])
-def test_frames_for_all_go_to_an_address_until_its_last_endpoint_has_gone(third):
+def test_flood_entry_stays_until_the_vteps_last_endpoint_is_removed(third):
     world = blue_on_two_hosts(hosts=HOSTS | {C: third})
     world.networks[BLUE] = replace(OVERLAY, broadcast=True)
     world.endpoint("cache", BLUE, B, "10.1.0.67", bytes(15) + b"\7")
@@ -29,7 +29,7 @@ def test_frames_for_all_go_to_an_address_until_its_last_endpoint_has_gone(third)
         assert (went.fdb.items(), went.neigh) == (before.items() - part.kernel.fdb.items(), rows.neigh)
 
 
-def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
+def test_removing_a_local_endpoint_releases_only_its_own_address_claims():
     world = blue_on_two_hosts()
     first, second = sorted([id_of("web"), world.endpoint("twin", BLUE, A, "10.1.0.2")])
     world.attachments[second] = replace(world.attachments[second], netns_cookie=HOST_NETNS)
@@ -41,7 +41,7 @@ def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
     assert not has_conflict(part, id_of("new"), gone)
 
 
-def test_endpoints_without_rows_keep_no_later_one_from_its_own():
+def test_skipped_endpoints_do_not_block_later_endpoints():
     world = blue_on_two_hosts()
     world.aged = {C}
     _, unknown, twin, good = [
@@ -56,7 +56,7 @@ def test_endpoints_without_rows_keep_no_later_one_from_its_own():
 
 
 @pytest.mark.parametrize("host", [A, B])
-def test_a_mac_alone_or_a_second_address_alone_makes_a_rival(host):
+def test_shared_mac_or_any_shared_address_is_an_endpoint_conflict(host):
     world = blue_on_two_hosts()
     one = world.endpoints[world.endpoint("one", BLUE, host, "10.1.0.7", bytes(16))]
     part = desired_parts(world.view())[BLUE]
@@ -64,7 +64,7 @@ def test_a_mac_alone_or_a_second_address_alone_makes_a_rival(host):
     assert has_conflict(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
 
 
-def test_a_remote_endpoint_is_no_rival_of_itself_but_of_one_whose_address_it_takes():
+def test_updated_remote_endpoint_conflicts_with_others_but_not_itself():
     world = blue_on_two_hosts()
     other = world.endpoints[world.endpoint("other", BLUE, B, "10.1.0.7")]
     part, db = desired_parts(world.view())[BLUE], world.endpoints[id_of("db")]
@@ -73,7 +73,7 @@ def test_a_remote_endpoint_is_no_rival_of_itself_but_of_one_whose_address_it_tak
     assert has_conflict(part, id_of("db"), replace(db, mac=other.mac))
 
 
-def test_an_endpoint_that_moved_away_from_here_still_claims_its_address():
+def test_endpoint_moved_to_another_host_still_claims_its_address():
     world = blue_on_two_hosts()
     part, moved = desired_parts(world.view())[BLUE], replace(world.endpoints[id_of("web")], host=B)
     add_remote(part, world.view(), id_of("web"), moved)
@@ -85,7 +85,7 @@ def test_an_endpoint_that_moved_away_from_here_still_claims_its_address():
     st.lists(st.tuples(st.sampled_from([A, B, C, bytes(16)]), FEW, st.sets(FEW, min_size=1, max_size=2))),
     st.booleans(),
 )
-def test_all_at_once_is_the_same_as_one_by_one_in_the_order_of_ids(endpoints, broadcast):
+def test_bulk_computation_equals_adding_endpoints_in_id_order(endpoints, broadcast):
     world = blue_on_two_hosts()
     world.networks[BLUE] = replace(OVERLAY, broadcast=broadcast)
     for number, (host, mac, ips) in enumerate(endpoints):
@@ -99,7 +99,7 @@ def test_all_at_once_is_the_same_as_one_by_one_in_the_order_of_ids(endpoints, br
 
 
 @pytest.mark.parametrize("host", [B, bytes(16)], ids=["disputed", "host unknown"])
-def test_an_endpoint_without_rows_leaves_no_finding_and_no_dispute(host):
+def test_removing_a_skipped_endpoint_clears_its_finding_and_conflict(host):
     world = blue_on_two_hosts()
     before = desired_parts(world.view())[BLUE]
     twin = world.endpoint("twin", BLUE, host, "10.1.0.2")

@@ -16,19 +16,19 @@ HARMFUL = re.compile(rf"\bv?map\s*\{{|\btype ({TYPES})(\s*[;:}}\n]|[\w .]+ : \w+
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_a_single_field_is_loaded_with_an_expression_for_its_type(field):
+def test_single_field_nftables_set_is_declared_with_typeof(field):
     for sides in ([(field,)], [(field,), ("mark", "mark")], [("mark", "mark"), (field,)]):
         (text,) = declarations("inet", {"s": SetSpec("inet", *sides)})
         expressions = re.split(" [.:] ", re.search("typeof (.*)", portable(text))[1])
         assert not [each for each in expressions if each.isidentifier() and each in FIELDS]
 
 
-def test_sets_that_are_declared_among_the_chains_are_rewritten_too():
+def test_inline_set_declarations_are_rewritten_for_older_nft():
     assert HARMFUL.search(CHAINS["bridge"])
     assert not HARMFUL.search(portable(CHAINS["bridge"]))
 
 
-def test_no_source_file_has_an_anonymous_map_or_a_set_of_one_named_type():
+def test_no_source_file_uses_set_syntax_that_crashes_older_nft():
     found = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for folder in ("meshd", "cli")

@@ -42,19 +42,19 @@ def pruned(rule, *holding):
         ("drop # with @m_some, inet _other", ["@m_some"], "some base", "drop"),
     ],
 )
-def test_a_rule_and_its_objects_stay_only_while_it_can_have_an_effect(rule, holding, objects, left):
+def test_nftables_rule_that_cannot_match_is_pruned_with_its_objects(rule, holding, objects, left):
     assert pruned(rule, *holding) == (objects, left)
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_host_that_uses_everything_gets_every_rule(name):
+def test_no_rule_is_pruned_when_all_features_are_in_use(name):
     script, sets = SCRIPTS[name]
     pruner = Pruner(sets)
     assert pruner.prune(script, pruner.conditions(script)).split() == re.sub("#.*", "", script).split()
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_no_rule_acts_before_it_looks_up_an_optional_set(name):
+def test_no_rule_has_a_side_effect_before_an_optional_set_lookup(name):
     script, sets = SCRIPTS[name]
     optional = "|".join(filled(each) for each, spec in sets.items() if spec.optional and not spec.learned)
     for before in re.findall(rf"^([^#\n]*)(?:{optional})\b", script, re.MULTILINE):

@@ -35,7 +35,7 @@ WRITTEN = {
 
 
 @pytest.mark.parametrize("text", WRITTEN)
-def test_what_is_said_is_written_down_in_one_way_and_reads_the_same_again(text):
+def test_port_mapping_round_trips_through_its_canonical_form(text):
     assert str(Publication.parse(text)) == WRITTEN[text]
     assert Publication.parse(WRITTEN[text]) == Publication.parse(text)
 
@@ -61,7 +61,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("text", WRONG)
-def test_what_makes_no_sense_is_refused_in_one_line(text):
+def test_invalid_port_mapping_is_refused_with_a_one_line_error(text):
     with pytest.raises(BadRequest, match=WRONG[text]) as refused:
         Publication.parse(text)
     assert "\n" not in refused.value.what
@@ -82,12 +82,12 @@ CLASHES = {
 
 
 @pytest.mark.parametrize("pair", CLASHES)
-def test_two_clash_where_they_want_one_port_of_one_address(pair):
+def test_port_mappings_conflict_on_the_same_host_address_and_port(pair):
     one, other = map(Publication.parse, pair)
     assert one.clash(other) == other.clash(one) == CLASHES[pair]
 
 
-def test_several_are_each_taken_once_and_must_not_clash_nor_be_too_many():
+def test_port_list_is_deduplicated_and_checked_for_conflicts_and_size():
     assert list(map(str, parse_all(("80:80", "80:80/tcp", "81:80")))) == ["80:80/tcp", "81:80/tcp"]
     with pytest.raises(BadRequest, match=r"80:80/tcp and 0\.0\.0\.0:80:90/tcp both use port 80"):
         parse_all(("80:80", "0.0.0.0:80:90"))
@@ -95,7 +95,7 @@ def test_several_are_each_taken_once_and_must_not_clash_nor_be_too_many():
         parse_all((f"1-{PUBLISHED_PORTS_MAX}:1-{PUBLISHED_PORTS_MAX}", "60000:80"))
 
 
-def test_a_range_of_thousands_is_kept_in_a_few_that_earlier_versions_read_however_it_is_said():
+def test_large_port_range_is_stored_in_chunks_that_older_releases_can_read():
     last = 10_000 + PUBLISHED_PORTS_MAX - 1
     found = parse_all((f"10000-{last}:20000-{last + 10_000}/udp",))
     assert found == parse_all(f"{port}:{port + 10_000}/udp" for port in range(10_000, last + 1))
@@ -105,14 +105,14 @@ def test_a_range_of_thousands_is_kept_in_a_few_that_earlier_versions_read_howeve
     ]
 
 
-def test_a_range_that_is_kept_in_parts_is_shown_whole_and_all_else_as_it_is():
+def test_chunked_port_range_is_displayed_as_one_range():
     said = ("1000-6000:2000-7000/udp", "10000-11023:10000-11023/udp", "80:80/tcp", "81:81/tcp")
     kept = tuple(map(str, parse_all(said)))
     assert len(kept) == 8
     assert display_ports((*kept, "80:80/quic")) == [*said, "80:80/quic"]
 
 
-def test_thousands_of_ports_that_do_not_lie_side_by_side_are_refused():
+def test_too_many_non_adjacent_ports_are_refused():
     with pytest.raises(BadRequest, match=f"1025 port ranges .* limit of {ARRAY_MAX}"):
         parse_all(f"{port}:80" for port in range(1, 2 * ARRAY_MAX + 2, 2))
 
@@ -120,7 +120,7 @@ def test_thousands_of_ports_that_do_not_lie_side_by_side_are_refused():
 @given(
     st.integers(1, 65000), st.integers(1, 65000), st.integers(1, 300), st.sampled_from(("tcp", "udp", "sctp"))
 )
-def test_a_range_pairs_its_ports_in_order(first, inner, count, protocol):
+def test_port_range_maps_host_ports_to_container_ports_in_order(first, inner, count, protocol):
     one = Publication.parse(f"{first}-{first + count - 1}:{inner}-{inner + count - 1}/{protocol}")
     assert list(one.ports()) == [(first + n, inner + n) for n in range(count)]
 
@@ -135,7 +135,7 @@ filed = st.tuples(
 
 
 @given(st.lists(filed, max_size=20), st.sampled_from(SAID[:-1]))
-def test_who_stands_against_a_publication_is_found_as_by_a_look_at_all(steps, wanted):
+def test_port_conflict_index_matches_a_full_scan(steps, wanted):
     published, plain = Published(), {}
     for id_, texts in steps:
         published.put(id_, texts)
@@ -159,14 +159,14 @@ def test_who_stands_against_a_publication_is_found_as_by_a_look_at_all(steps, wa
     assert (published._of, published._buckets) == ({}, {})
 
 
-def test_only_a_container_with_published_ports_gets_back_what_it_sends_there_itself():
+def test_hairpin_mode_is_enabled_only_with_published_ports():
     world, web = blue_on_two_hosts(), id_of("web")
     for published, back in (((), False), (("80:8080/tcp",), True)):
         world.endpoints[web] = msgspec.structs.replace(world.endpoints[web], published=published)
         assert desired(world.view()).links[names.veth(web)].port.hairpin == back
 
 
-def test_a_range_is_found_at_its_own_ports_and_protocol_alone():
+def test_port_range_lookup_matches_only_its_ports_and_protocol():
     published = Published()
     published.put(b"e", ["30-33:80-83"])
     assert [
@@ -174,11 +174,11 @@ def test_a_range_is_found_at_its_own_ports_and_protocol_alone():
     ] == [(6, port) for port in (30, 31, 32, 33)]
 
 
-def test_what_cannot_be_read_is_shown_also_behind_a_full_range():
+def test_unparsable_port_mapping_after_a_full_chunk_is_still_displayed():
     assert display_ports(["1-1024:1-1024/tcp", "?"]) == ["1-1024:1-1024/tcp", "?"]
 
 
-def test_ports_are_joined_by_address_family_and_protocol():
+def test_adjacent_ports_are_merged_per_address_and_protocol():
     forms = (
         "{0}:{0}/tcp",
         "0.0.0.0:{0}:{0}/tcp",
@@ -193,16 +193,16 @@ def test_ports_are_joined_by_address_family_and_protocol():
 @pytest.mark.parametrize(
     "other", ["0.0.0.0:3:2", "0.0.0.0:2:3", "0.0.0.0:2:2/udp", "[::]:2:2", "192.0.2.1:2:2"]
 )
-def test_a_port_that_differs_in_anything_continues_no_range(other):
+def test_port_with_different_offset_address_or_protocol_does_not_extend_a_range(other):
     assert not Publication.parse(other).follows(Publication.parse("0.0.0.0:1:1"))
 
 
-def test_as_many_ports_as_a_record_holds_are_kept_as_they_were_said():
+def test_up_to_1024_port_mappings_are_stored_unmerged():
     said = tuple(Publication(0, None, port, port, 1, 6) for port in range(1, 1025))
     assert stored_form(said) == said
 
 
-def test_each_port_of_an_endpoint_is_found_anywhere_in_a_range_until_the_endpoint_goes():
+def test_range_lookup_finds_every_published_port_until_its_endpoint_is_removed():
     published, wide = Published(), Publication.parse("1-100:1-100")
     published.put(b"e", ["80:1", "81:2"])
     assert [str(one) for _, one in published.clashing(wide)] == ["80:1/tcp", "81:2/tcp"]
@@ -212,7 +212,7 @@ def test_each_port_of_an_endpoint_is_found_anywhere_in_a_range_until_the_endpoin
 
 
 @pytest.mark.parametrize("where", ["[::]", "192.0.2.1"])
-def test_all_parts_of_a_long_range_keep_its_address(where):
+def test_all_chunks_of_a_large_port_range_keep_its_host_address(where):
     assert [*map(str, parse_all([f"{where}:1-1025:2-1026"]))] == [
         f"{where}:1-1024:2-1025/tcp",
         f"{where}:1025:1026/tcp",

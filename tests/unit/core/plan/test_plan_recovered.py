@@ -92,7 +92,7 @@ def web_of(world):
     ],
     ids=str,
 )
-def test_recovered_records_want_the_same_kernel_and_differ_in_names_alone(asked):
+def test_records_recovered_from_the_kernel_match_the_originals_except_for_names(asked):
     world = world_of(**asked)
     kernel = desired(world.view())
     again = recover(kernel, far_ends(world))
@@ -103,7 +103,7 @@ def test_recovered_records_want_the_same_kernel_and_differ_in_names_alone(asked)
     assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published, labels_pending=True)
 
 
-def test_what_a_network_allows_is_recovered_as_each_endpoints_own():
+def test_network_allow_option_is_recovered_per_endpoint():
     world = world_of(options={"allow": "router-advertisements"})
     kernel = desired(world.view())
     again = recover(kernel, far_ends(world))
@@ -111,7 +111,7 @@ def test_what_a_network_allows_is_recovered_as_each_endpoints_own():
     assert all("router-advertisements" in at.allow for at in again.attachments.values())
 
 
-def test_addresses_of_two_indices_and_ports_of_one_family_are_recovered():
+def test_unpaired_addresses_and_single_family_ports_are_recovered():
     world = world_of(subnets=(V4, V6))
     ips, ports = packed("10.1.0.2", "fd00:1::dead:beef"), ("0.0.0.0:80:80/tcp", "[::]:81:80/tcp")
     change(world.endpoints, "web", ips=ips, published=ports)
@@ -119,21 +119,21 @@ def test_addresses_of_two_indices_and_ports_of_one_family_are_recovered():
     assert (web.ips, web.published, web.index, len(web.apart)) == (ips, ports, 2, 2)
 
 
-def test_an_internal_networks_gateway_is_no_containers_address():
+def test_recovered_internal_gateway_avoids_container_addresses():
     world = world_of(internal=True, gateways=("10.1.0.254",))
     change(world.endpoints, "web", ips=packed("10.1.0.1"))
     kernel = desired(world.view())
     assert desired(recover(kernel, far_ends(world)).view()) == kernel
 
 
-def test_the_firewall_tells_the_addresses_whatever_a_container_has_given_itself():
+def test_recovery_trusts_firewall_addresses_over_container_configured_addresses():
     world = world_of(subnets=(V4, V6))
     ends = far_ends(world)
     ends[WEB] = replace(ends[WEB], ips=("10.1.0.77",))
     assert web_of(recover(desired(world.view()), ends)).ips == world.endpoints[id_of("web")].ips
 
 
-def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_in_the_subnets():
+def test_recovery_without_a_firewall_uses_the_containers_address_in_the_subnet():
     world = world_of()
     kernel, ends = desired(world.view()), far_ends(world)
     kernel.elements = {}
@@ -152,7 +152,7 @@ def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_
     ],
     ids=["never moved", "never configured", "no row", "set down", "bridged inside"],
 )
-def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
+def test_leftovers_of_an_interrupted_attach_are_not_recovered(far, row, runs):
     kernel = desired(world_of().view())
     assert made_by_attach(kernel.links[WEB])
     if not row:
@@ -160,7 +160,7 @@ def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
     assert bool(recovered.running_endpoints(kernel, MARK, {WEB: far}, {})) == runs
 
 
-def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
+def test_recovery_ignores_learned_fdb_entries_and_non_endpoint_devices():
     world = world_of()
     kernel, ends = desired(world.view()), far_ends(world)
     found = recovered.running_endpoints(kernel, MARK, ends, {})
@@ -170,7 +170,7 @@ def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
     assert recovered.running_endpoints(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
 
 
-def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_address():
+def test_macvlan_with_an_address_is_recovered_with_its_id_and_parent():
     id_, far = id_of("web"), PeerDevice("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
     device = names.container_device(id_)
     kernel = Kernel(
@@ -190,7 +190,7 @@ def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_
 
 
 @pytest.mark.parametrize("lost", ["ports", "elements"])
-def test_isolated_ports_are_told_by_the_firewall_and_by_the_ports(lost):
+def test_port_isolation_is_recovered_from_the_firewall_or_the_port_flags(lost):
     kernel = desired(world_of(driver="bridge", options={"isolate-ports": "yes"}).view())
     if lost == "ports":
         kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
@@ -199,13 +199,13 @@ def test_isolated_ports_are_told_by_the_firewall_and_by_the_ports(lost):
     assert recovered.networks(kernel, MARK, A, 1)[BLUE].options == {"isolate-ports": "yes"}
 
 
-def test_a_bridge_without_a_subnet_gives_no_network():
+def test_bridge_without_a_subnet_is_not_recovered_as_a_network():
     kernel = desired(world_of().view())
     kernel.addrs = {}
     assert recovered.networks(kernel, MARK, A, 1) == {}
 
 
-def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
+def test_former_peers_are_detected_from_fdb_entries_or_the_firewall_member_set():
     mine, all_ = [HOSTS[A].vtep], [facts.vtep for facts in HOSTS.values()]
     assert not recovered.had_peers(desired(world_of().view()), mine)
     world = blue_on_two_hosts()
@@ -217,7 +217,7 @@ def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_what_is_recovered_does_not_depend_on_the_order_of_a_dump(flushed):
+def test_recovery_is_independent_of_kernel_dump_order(flushed):
     world = world_of(subnets=(V4, V6))
     kernel, ends = desired(world.view()), far_ends(world)
     kernel.elements = {} if flushed else kernel.elements
@@ -226,7 +226,7 @@ def test_what_is_recovered_does_not_depend_on_the_order_of_a_dump(flushed):
     assert [*recover(turned, turned_ends).endpoints.items()] == [*recover(kernel, ends).endpoints.items()]
 
 
-def test_of_an_address_of_each_family_that_of_ipv4_comes_first():
+def test_recovered_endpoint_lists_its_ipv4_address_first():
     world = world_of(subnets=(V4, V6))
     kernel, ends = desired(world.view()), far_ends(world)
     kernel.elements, ends[WEB] = {}, replace(ends[WEB], ips=("fd00:1::9", "10.1.0.2"))
@@ -234,7 +234,7 @@ def test_of_an_address_of_each_family_that_of_ipv4_comes_first():
     assert (web.ips, web.index) == (packed("10.1.0.2", "fd00:1::9"), 2)
 
 
-def test_an_address_beyond_the_indices_is_recovered():
+def test_ipv6_address_outside_the_allocatable_range_is_recovered():
     world = world_of(subnets=(V6,))
     change(world.endpoints, "web", ips=packed("fd00:1::dead:beef:1"))
     assert web_of(recover(desired(world.view()), far_ends(world))).ips == packed("fd00:1::dead:beef:1")
@@ -245,14 +245,14 @@ def test_an_address_beyond_the_indices_is_recovered():
     [names.alias(MARK, BLUE), names.alias("0" * len(MARK), BLUE, id_of("web"))],
     ids=["network", "cluster"],
 )
-def test_a_device_with_another_mark_is_no_container(alias):
+def test_device_with_a_network_or_foreign_alias_is_not_recovered_as_an_endpoint(alias):
     world = world_of()
     kernel = desired(world.view())
     kernel.links[WEB] = replace(kernel.links[WEB], alias=alias)
     assert recovered.running_endpoints(kernel, MARK, {WEB: far_ends(world)[WEB]}, {}) == []
 
 
-def test_only_the_pair_with_the_hosts_mac_is_the_hosts_own_endpoint():
+def test_host_access_endpoint_is_recovered_by_its_mac():
     world = world_of(host_access=True)
     kernel, db = desired(world.view()), names.veth(id_of("db"))
     kernel.fdb = {key: target for key, target in kernel.fdb.items() if key.dev != db}
@@ -260,7 +260,7 @@ def test_only_the_pair_with_the_hosts_mac_is_the_hosts_own_endpoint():
     assert (found.own, found.ips) == (True, world.endpoints[id_of("host")].ips)
 
 
-def test_a_port_on_one_address_of_the_host_is_published_as_it_was():
+def test_port_published_on_a_specific_host_address_is_recovered():
     world = world_of(subnets=(V4, V6))
     change(world.endpoints, "web", published=("[2001:db8::1]:80:80/tcp", "192.0.2.1:80:80/tcp"))
     web = web_of(recover(desired(world.view()), far_ends(world)))
@@ -268,13 +268,13 @@ def test_a_port_on_one_address_of_the_host_is_published_as_it_was():
 
 
 @pytest.mark.parametrize("changes", [{"name": "other"}, {"kind": "veth"}, {"alias": ""}], ids=str)
-def test_only_a_bridge_with_its_networks_name_and_mark_gives_a_network(changes):
+def test_network_is_recovered_only_from_a_bridge_with_matching_name_and_alias(changes):
     kernel = desired(world_of().view())
     kernel.links[names.bridge(BLUE)] = replace(kernel.links[names.bridge(BLUE)], **changes)
     assert recovered.networks(kernel, MARK, A, 1) == {}
 
 
-def test_another_bridge_lends_a_network_nothing_and_does_not_hide_it():
+def test_unrelated_bridge_does_not_affect_network_recovery():
     kernel = desired(world_of().view())
     alone = recovered.networks(kernel, MARK, A, 1)
     bare = Link(names.bridge(RED), "bridge", names.alias(MARK, RED), 1500)
@@ -283,7 +283,7 @@ def test_another_bridge_lends_a_network_nothing_and_does_not_hide_it():
     assert recovered.networks(kernel, MARK, A, 1) == alone != {}
 
 
-def test_devices_that_have_left_their_bridge_or_lost_their_settings_still_give_a_network():
+def test_network_is_recovered_despite_lost_port_or_vxlan_settings():
     kernel, vxlan = desired(world_of().view()), names.vxlan(BLUE)
     kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
     assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "overlay"
@@ -291,13 +291,13 @@ def test_devices_that_have_left_their_bridge_or_lost_their_settings_still_give_a
     assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "bridge"
 
 
-def test_a_default_route_on_the_bridge_is_no_subnet():
+def test_default_route_on_the_bridge_is_not_recovered_as_a_subnet():
     kernel = desired(world_of().view())
     kernel.routes[Route(names.bridge(BLUE), bytes(4), packed("10.1.0.1")[0], 0)] = None
     assert [each.cidr for each in recovered.networks(kernel, MARK, A, 1)[BLUE].subnets] == [V4]
 
 
-def test_each_subnet_of_an_internal_network_gets_a_gateway_that_no_container_has():
+def test_each_recovered_internal_subnet_gets_an_unused_gateway_address():
     world = world_of(subnets=(V4, V6), internal=True, gateways=("10.1.0.254", "fd00:1::fe"))
     change(world.endpoints, "web", ips=packed("10.1.0.1", "fd00:1::1"))
     subnets = recovered.networks(desired(world.view()), MARK, A, 1)[BLUE].subnets
@@ -305,7 +305,7 @@ def test_each_subnet_of_an_internal_network_gets_a_gateway_that_no_container_has
 
 
 @pytest.mark.parametrize(("short", "fits"), [(3, True), (2, False)])
-def test_virtual_addresses_that_no_record_can_hold_give_no_network(short, fits):
+def test_network_is_not_recovered_if_its_virtual_ips_exceed_the_option_length(short, fits):
     """26 addresses: 255 characters with their commas, or 256."""
     ips = [f"10.1.0.{n}" for n in (*range(1, 2 * short + 2, 2), *range(11, 99, 2))][:26]
     kernel = desired(world_of(gateways=("10.1.0.254",), options={"routed": "ipv4"}).view())

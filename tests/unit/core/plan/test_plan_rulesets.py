@@ -11,7 +11,7 @@ def rules():
     return Ruleset("test", {"who": SetSpec("inet", ("ipv4_addr",), ("mark",))}, {"inet": ""})
 
 
-def test_a_shared_element_stays_until_its_last_owner_lets_go_and_the_latest_data_wins(rules):
+def test_shared_set_element_has_the_latest_value_until_its_last_owner_leaves(rules):
     key, old, new = rules.key("who", bytes(4)), rules.value("who", 1), rules.value("who", 2)
     steps = [("a", {key: old}), ("b", {key: new}), ("a", {key: old}), ("b", {}), ("a", {})]
     changes = [rules.put(*step) or rules.take_changes() for step in steps]
@@ -19,6 +19,6 @@ def test_a_shared_element_stays_until_its_last_owner_lets_go_and_the_latest_data
     assert (rules.revision, rules.wanted()) == (4, {})
 
 
-def test_a_field_of_the_wrong_size_is_refused(rules):
+def test_set_key_field_of_the_wrong_size_is_refused(rules):
     with pytest.raises(ValueError, match="ipv4_addr"):
         rules.key("who", bytes(16))

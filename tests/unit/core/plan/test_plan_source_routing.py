@@ -14,7 +14,7 @@ WEB = Endpoint(BLUE, A, "web", 2, (ip4("10.1.0.2"), V6), bytes(6), "eth1")
 GATEWAYS = [(4, "10.1.0.1"), (6, "fd01::1")]
 
 
-def test_each_address_has_a_table_with_its_network_and_the_gateway():
+def test_each_container_address_gets_a_routing_table_with_subnets_and_gateway():
     v4, v6 = source_routes(NETWORK, WEB, GATEWAYS)
     assert (v4.prefixes, v4.gateway) == (["10.1.0.0/24", "10.2.0.0/24"], "10.1.0.1")
     assert (v6.prefixes, v6.gateway) == (["fd01::/64"], "fd01::1")
@@ -27,13 +27,13 @@ def test_each_address_has_a_table_with_its_network_and_the_gateway():
     assert (v4.table, MAIN) == (0x6DBEF934, 254), "rules of an earlier attach lead there"
 
 
-def test_a_published_udp_port_is_answered_its_way_by_a_server_that_names_no_address():
+def test_replies_from_published_udp_ports_are_routed_by_source_port():
     web = msgspec.structs.replace(WEB, published=("8080:80/tcp", "53:5353/udp", "90-92:80-82/udp"))
     for way in source_routes(NETWORK, web, GATEWAYS):
         assert way.rules[3:] == [Rule(OWN, way.table, "", 17, ports) for ports in ((80, 82), (5353, 5353))]
 
 
-def test_interfaces_have_tables_of_their_own_and_a_network_without_a_gateway_no_way():
+def test_each_interface_with_a_gateway_gets_its_own_routing_table():
     other = msgspec.structs.replace(WEB, ifname="eth2")
     tables = {way.table for each in (WEB, other) for way in source_routes(NETWORK, each, GATEWAYS)}
     assert len(tables) == 2

@@ -53,18 +53,18 @@ def test_a_relay_accepts_from_each_peer_only_that_peers_address_in_its_prefix():
 
 
 @pytest.mark.parametrize("topology", [DIRECT, RELAYED, BEHIND_NAT])
-def test_a_restarted_daemon_writes_nothing(topology):
+def test_restarted_daemon_leaves_a_correct_wireguard_device_unchanged(topology):
     want = wanted(topology)
     assert tunnel.steps(want, kernel(want), None, deletions=True) == Steps()
 
 
-def test_the_endpoint_of_a_peer_behind_nat_is_left_to_wireguard_once_it_has_answered():
+def test_wireguard_keeps_the_learned_endpoint_of_a_peer_behind_nat():
     want, moved = wanted(BEHIND_NAT), wanted(replace(BEHIND_NAT, seen_at={B: ip4("203.0.113.8")}))
     assert written(moved, kernel(want, port=40001), told=want) == {}
     assert written(want, kernel(want, endpoint=b"", port=0)) == {b"b": PUBLIC}
 
 
-def test_a_host_behind_nat_follows_gossip_to_a_peers_new_address_unless_wireguard_is_there_already():
+def test_nat_host_applies_a_peers_new_address_unless_wireguard_already_has_it():
     both, new = replace(BEHIND_NAT, keepalive=frozenset({B})), ip4("203.0.113.8")
     want, moved = wanted(both), wanted(replace(both, seen_at={B: new}))
     assert written(moved, kernel(want), told=want) == {b"b": new}
@@ -73,20 +73,20 @@ def test_a_host_behind_nat_follows_gossip_to_a_peers_new_address_unless_wireguar
     assert written(want, kernel(moved), told=want) == {}, "WireGuard may use the peer's second uplink"
 
 
-def test_a_servers_new_address_is_written_although_gossip_came_from_there_before_its_record():
+def test_peers_new_address_is_applied_even_if_gossip_preceded_its_record():
     heard = wanted(BEHIND_NAT)
     hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}
     recorded = tunnel.wanted(A, b"a", 17947, MARK, hosts, (), Topology(True))
     assert written(recorded, kernel(wanted(DIRECT)), told=heard) == {b"b": PUBLIC}
 
 
-def test_new_allowed_addresses_keep_a_learned_endpoint():
+def test_changing_allowed_ips_keeps_the_learned_wireguard_endpoint():
     before, want = wanted(DIRECT), wanted(Topology(True, relays=frozenset({A})))
     assert written(want, kernel(before, port=40001), told=before) == {b"b": b"", b"c": b""}
 
 
 @pytest.mark.parametrize(("now", "before"), [(DIRECT, RELAYED), (RELAYED, DIRECT)])
-def test_a_peer_that_a_late_packet_has_moved_back_is_moved_again(now, before):
+def test_wireguard_endpoint_reverted_by_a_late_packet_is_corrected(now, before):
     want = wanted(now)
     seen = kernel(want, endpoint=wanted(before).peers[b"b"].endpoint)
     assert written(want, seen, told=want) == {b"b": want.peers[b"b"].endpoint}
@@ -99,14 +99,14 @@ def test_a_peer_may_use_another_relay_only_while_that_host_relays():
         assert written(want, kernel(want, endpoint=tunnel.relayed(other, B)), told=want) == endpoints
 
 
-def test_the_address_at_a_former_relay_is_deleted():
+def test_tunnel_address_for_a_former_relay_is_deleted():
     before = wanted(RELAYED)
     assert (
         tunnel.steps(wanted(DIRECT), kernel(before), before, deletions=False).old_addresses == before.relayed
     )
 
 
-def test_a_host_beyond_nat_gets_no_clear_text_and_its_address_is_not_a_members():
+def test_peer_behind_nat_gets_no_plain_vxlan_entry_or_firewall_access():
     world = blue_on_two_hosts(hosts=HOSTS)
     (member,) = firewall.member_elements([HOSTS[B].vtep])
     direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
@@ -117,7 +117,7 @@ def test_a_host_beyond_nat_gets_no_clear_text_and_its_address_is_not_a_members()
     assert not desired.desired_parts(hidden)[BLUE].omitted, "status would promise to repair them"
 
 
-def test_a_host_at_another_site_with_this_hosts_address_is_reached_on_an_encrypted_network():
+def test_peer_with_the_same_private_address_is_reachable_on_an_encrypted_network():
     world = blue_on_two_hosts(hosts={**HOSTS, B: replace(HOSTS[B], vtep=HOSTS[A].vtep)})
     world.networks[BLUE] = replace(world.networks[BLUE], options={"encrypted": "yes"})
     fdb = desired.desired(replace(world.view(), topology=RELAYED)).fdb

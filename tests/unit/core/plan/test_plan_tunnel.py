@@ -38,7 +38,7 @@ def steps(want, seen, told=None, *, deletions=False):
     return tunnel.steps(want, seen, told, deletions=deletions)
 
 
-def test_all_other_hosts_are_peers():
+def test_all_other_hosts_become_wireguard_peers():
     want = wanted()
     assert want.name == "mwaaaaaaaa"
     assert want.address.hex() == "fd6d65736864" + MARK + "aaaaaaaaaaaa"
@@ -52,12 +52,12 @@ def test_all_other_hosts_are_peers():
     assert list(wanted(MORE).peers) == [b"b" * 32, b"c" * 32]
 
 
-def test_a_host_behind_nat_calls_those_that_share_a_network_with_it():
+def test_keepalives_are_sent_only_to_selected_peers():
     assert [peer.keepalive for peer in wanted().peers.values()] == [0]
     assert [peer.keepalive for peer in wanted(MORE, called={PEER}).peers.values()] == [25, 0]
 
 
-def test_a_host_without_a_key_is_no_peer_and_one_without_a_record_has_no_tunnel():
+def test_wireguard_needs_the_peers_key_and_this_hosts_record():
     earlier = HostFacts("b", b"\xc0\0\2\2", 4789, 1500)
     assert wanted({**HOSTS, PEER: earlier}).peers == {}
     assert wanted({**HOSTS, ME: earlier}).device.key == b"a" * 32, "its record may be an earlier version's"
@@ -65,17 +65,17 @@ def test_a_host_without_a_key_is_no_peer_and_one_without_a_record_has_no_tunnel(
 
 
 @pytest.mark.parametrize(("underlay", "mtu"), [(1500, 1440), (9000, 8928), (1300, 1280), (0, 1440)])
-def test_the_device_takes_what_the_underlay_leaves_and_never_loses_ipv6(underlay, mtu):
+def test_wireguard_mtu_follows_the_underlay_with_a_minimum_of_1280(underlay, mtu):
     assert wanted({**HOSTS, ME: facts("a", 1, underlay_mtu=underlay)}).device.mtu == mtu
 
 
-def test_nothing_is_done_where_all_is_right_and_everything_where_nothing_is():
+def test_correct_tunnel_needs_no_changes_and_a_missing_tunnel_is_fully_created():
     want = wanted()
     assert not steps(want, as_wanted(want))
     assert steps(want, TunnelState()) == Steps(device=True, routes=ROUTES, peers=want.peers)
 
 
-def test_a_peer_that_speaks_from_elsewhere_is_followed_until_it_is_silent():
+def test_roamed_wireguard_endpoint_is_kept_until_the_peer_falls_silent():
     want = wanted()
     moved = as_wanted(want, endpoint=b"\xcb\0\x71\7", port=4242)
     assert not steps(want, moved, told=want)
@@ -85,7 +85,7 @@ def test_a_peer_that_speaks_from_elsewhere_is_followed_until_it_is_silent():
     )
 
 
-def test_a_record_that_names_another_address_is_followed_at_once():
+def test_host_address_change_updates_wireguard_peers_immediately():
     told = wanted()
     moved = wanted({**HOSTS, PEER: facts("b", 77)})
     assert steps(moved, as_wanted(told), told).peers == moved.peers
@@ -93,14 +93,14 @@ def test_a_record_that_names_another_address_is_followed_at_once():
     assert steps(here, as_wanted(told), told).peers == here.peers, "WireGuard keeps the source that it had"
 
 
-def test_a_host_that_is_gone_for_good_is_removed_at_once():
+def test_departed_host_is_removed_from_wireguard_immediately():
     told, want = wanted(MORE), wanted()
     assert steps(want, as_wanted(told), told).removed == (b"c" * 32,)
     assert steps(want, as_wanted(told)).removed == (), "a daemon that has lost its state cuts nobody off"
     assert steps(want, as_wanted(told), deletions=True).removed == (b"c" * 32,)
 
 
-def test_what_differs_is_named_as_ip_names_it():
+def test_tunnel_findings_use_iproute2_syntax():
     want = wanted()
     assert list(tunnel.findings(want, as_wanted(want))) == []
     told = [f"{one.object} {one.what}" for one in tunnel.findings(want, TunnelState())]
@@ -119,17 +119,17 @@ def test_what_differs_is_named_as_ip_names_it():
     assert [one.why for one in tunnel.findings(want, down)] == ["is configured differently"]
 
 
-def test_the_device_carries_the_cluster_s_mark():
+def test_wireguard_device_alias_identifies_the_cluster():
     assert names.alias_network(wanted().device.alias, MARK) == ME
 
 
-def test_a_host_behind_nat_knows_whom_it_calls_in_vain():
+def test_peer_that_never_answers_keepalives_is_reported():
     want = wanted(MORE, called={PEER})
     assert tunnel.unanswered(want, as_wanted(want)) == set()
     assert tunnel.unanswered(want, as_wanted(want, silent_s=float("inf"))) == {b"b" * 32}
 
 
-def test_neither_this_hosts_old_key_nor_a_clone_with_its_key_is_a_peer():
+def test_neither_this_host_nor_its_clone_becomes_a_wireguard_peer():
     assert wanted({ME: facts("x", 1), PEER: facts("a", 2)}).peers == {}
 
 
@@ -143,23 +143,23 @@ def test_neither_this_hosts_old_key_nor_a_clone_with_its_key_is_a_peer():
         ({"silent_s": 181, "port": 9}, True),
     ],
 )
-def test_a_peer_is_set_again_where_it_differs_and_not_for_silence_alone(seen, set_again):
+def test_wireguard_peer_is_reconfigured_on_a_mismatch_but_not_for_silence_alone(seen, set_again):
     assert bool(steps(wanted(), as_wanted(wanted(), **seen))) == set_again
 
 
 @pytest.mark.parametrize(("silent_s", "keys"), [(180, set()), (181, {b"b" * 32})])
-def test_only_a_wanted_peer_is_unanswered_and_after_three_minutes(silent_s, keys):
+def test_only_a_desired_peer_is_reported_after_three_silent_minutes(silent_s, keys):
     assert tunnel.unanswered(wanted(called={PEER}), as_wanted(wanted(MORE), silent_s)) == keys
 
 
-def test_every_peer_that_is_silent_missing_or_gone_is_named():
+def test_all_silent_misconfigured_and_removed_wireguard_peers_are_listed():
     want = wanted(MORE, called={PEER, THIRD})
     assert tunnel.unanswered(want, as_wanted(want, 999)) == {b"b" * 32, b"c" * 32}
     assert [one.object for one in tunnel.findings(want, as_wanted(want, keepalive=0))] == ["peer", "peer"]
     assert steps(wanted({ME: HOSTS[ME]}), as_wanted(want), want).removed == (b"b" * 32, b"c" * 32)
 
 
-def test_each_host_has_its_own_port_and_the_mtu_follows_this_ones_underlay():
+def test_wireguard_port_is_per_host_and_mtu_follows_the_local_underlay():
     mine = msgspec.structs.replace(HOSTS[ME], vtep=bytes(16), tunnel_port=1)
     want = wanted({ME: mine, PEER: facts("b", 2, tunnel_port=2, underlay_mtu=9000)})
     assert (want.device.port, want.peers[b"b" * 32].port, want.device.mtu) == (17947, 2, 1408)

@@ -10,7 +10,7 @@ from tests.plan_world import BLUE, LAN, A, blue_on_two_hosts, id_of
 
 
 @pytest.mark.parametrize("narrow", [False, True])
-def test_a_copy_has_the_endpoints_that_are_coming_and_shares_no_mapping(narrow):
+def test_snapshot_includes_pending_attaches_and_is_unaffected_by_later_changes(narrow):
     world, bridges = blue_on_two_hosts(), {LAN: Bridge("br0", bytes(6))}
     new = world.endpoint("new", BLUE, A, "10.1.0.9")
     expected = copy.deepcopy(replace(world.view(), bridges=bridges))
@@ -28,7 +28,7 @@ def test_a_copy_has_the_endpoints_that_are_coming_and_shares_no_mapping(narrow):
     assert replace(made, source=None) == expected
 
 
-def test_of_endpoints_that_are_coming_a_narrow_copy_has_those_asked_for():
+def test_partial_snapshot_includes_only_the_requested_pending_attaches():
     world = blue_on_two_hosts()
     ids = [world.endpoint(name, BLUE, A, "10.1.0.9") for name in "abc"]
     view = replace(

@@ -27,7 +27,7 @@ def filled(content):
 
 
 @given(contents, contents, st.sampled_from([1, 4, 16, 128]))
-def test_after_one_repair_both_hold_the_newer_of_everything(left, right, count):
+def test_one_repair_leaves_both_stores_with_the_newest_records(left, right, count):
     a, b = filled(left), filled(right)
     differing = [
         n for message in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, message)
@@ -44,13 +44,13 @@ def test_after_one_repair_both_hold_the_newer_of_everything(left, right, count):
 
 
 @given(contents)
-def test_equal_stores_have_no_differing_bucket(content):
+def test_equal_stores_have_no_differing_digest_bucket(content):
     a, b = filled(content), filled(content)
     assert not [n for m in repair.bucket_messages(a, a.digests.count) for n in repair.differing_buckets(b, m)]
 
 
 @given(contents, contents)
-def test_only_the_difference_travels(left, right):
+def test_repair_transfers_only_the_differing_record(left, right):
     both = {**left, **right}
     a, b = filled(both), filled(both)
     b.merge(item(7, 9))
@@ -62,7 +62,7 @@ def test_only_the_difference_travels(left, right):
     assert (send, want) == ([], [item(7, 9).key])
 
 
-def test_who_never_knew_what_has_ended_is_told_of_its_end():
+def test_tombstone_is_sent_to_a_host_that_never_had_the_record():
     knows, new = filled({1: 1}), filled({1: 1})
     ended = Item(Kind.NETWORK, b"n" * 16, Version(0, 1, b"w"), Removed("blue"), dead=True)
     knows.merge(ended)
@@ -70,7 +70,7 @@ def test_who_never_knew_what_has_ended_is_told_of_its_end():
     assert repair.compare(knows, stamps) == ([ended], [])
 
 
-def test_a_difference_in_a_bucket_of_a_later_message_is_found_there():
+def test_differing_bucket_is_found_in_a_later_digest_message():
     count = 4 * repair.HASHES_PER_MESSAGE
     a, b = filled({200: 1}), filled({200: 2})
     messages = repair.bucket_messages(a, count)
@@ -82,7 +82,7 @@ def test_a_difference_in_a_bucket_of_a_later_message_is_found_there():
     ]
 
 
-def test_a_message_naming_buckets_out_of_range_finds_nothing():
+def test_digest_message_with_out_of_range_buckets_is_ignored():
     store = filled({1: 1})
     (message,) = repair.bucket_messages(store, 1)
     import msgspec
@@ -90,7 +90,7 @@ def test_a_message_naming_buckets_out_of_range_finds_nothing():
     assert repair.differing_buckets(store, msgspec.structs.replace(message, first=5)) == []
 
 
-def test_a_bucket_too_full_for_a_datagram_is_found_out_before_it_is_listed():
+def test_bucket_too_large_for_a_datagram_is_detected_without_reading_records():
     store = filled(dict.fromkeys(range(200), 1))
     looked_up = []
     lookup = store.lookup
@@ -102,7 +102,7 @@ def test_a_bucket_too_full_for_a_datagram_is_found_out_before_it_is_listed():
     assert [stamp.id[0] for message in few for stamp in message.stamps] == [0, 1, 2]
 
 
-def test_equal_stores_differ_in_no_message_of_many():
+def test_equal_stores_match_across_several_digest_messages():
     store = filled({1: 1, 200: 1})
     messages = repair.bucket_messages(store, 2048)
     assert [(each.first, len(each.hashes), repair.differing_buckets(store, each)) for each in messages] == [
@@ -120,26 +120,26 @@ def test_equal_stores_differ_in_no_message_of_many():
         ([0, 0, 0, 0], [((0, 1, 2), 0), ((3,), 0)]),
     ],
 )
-def test_a_message_holds_whole_buckets_up_to_a_limit_of_stamps_and_of_buckets(sizes, pages):
+def test_version_list_message_holds_whole_buckets_within_its_limits(sizes, pages):
     store = filled({16 * bucket + n: 1 for bucket, size in enumerate(sizes) for n in range(size)})
     messages = repair.stamp_messages(store, range(len(sizes)), 16, 3)
     assert [(each.buckets, len(each.stamps)) for each in messages] == pages
 
 
-def test_what_just_fits_goes_by_datagram():
+def test_difference_exactly_at_the_limit_is_repaired_over_udp():
     store = filled({0: 1, 200: 1, 201: 1})
     assert len(repair.stamp_messages_if_few(store, [0, 1], 2, most_buckets=2, limit=2)) == 2
     assert repair.stamp_messages_if_few(store, [0, 1], 2, most_buckets=2, limit=1) is None
 
 
-def test_buckets_named_twice_or_out_of_range_and_unknown_keys_add_nothing():
+def test_repair_ignores_duplicate_buckets_invalid_buckets_and_unknown_keys():
     store = filled({1: 1})
     assert repair.compare(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == ([item(1, 1)], [])
     assert repair.requested_records(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]
 
 
 @pytest.mark.parametrize("version", [Version(1, 1, b"a" * 16), Version(1, 0, b"t" * 16)])
-def test_a_version_that_is_higher_by_its_counter_or_writer_alone_travels(version):
+def test_repair_detects_versions_that_differ_only_in_counter_or_writer(version):
     old, new = filled({1: 1}), filled({})
     new.merge(later := Item(Kind.MEMBER, item(1, 1).id, version, item(1, 1).body))
     assert repair.compare(old, *repair.stamp_messages(new, [0], 1, 20)) == ([], [later.key])
@@ -147,7 +147,7 @@ def test_a_version_that_is_higher_by_its_counter_or_writer_alone_travels(version
     assert old.merge(later)
 
 
-def test_items_of_one_id_are_told_apart_by_their_kind_and_a_tombstone_is_asked_for_too():
+def test_repair_transfers_a_tombstone_that_shares_its_id_with_another_record_kind():
     knows, new = filled({1: 1}), filled({1: 1})
     knows.merge(ended := Item(Kind.NETWORK, item(1, 1).id, Version(0, 1, b"w"), Removed("blue"), dead=True))
     assert repair.compare(knows, *repair.stamp_messages(new, [0], 1, 20)) == ([ended], [])

@@ -16,14 +16,14 @@ def rings_of(me, hosts):
     return rings
 
 
-def test_all_hosts_derive_the_same_edges_from_the_same_membership():
+def test_gossip_neighbour_relation_is_symmetric_and_bounded():
     neighbours = {host: set(rings_of(host, HOSTS).neighbours()) for host in HOSTS}
     for host, mine in neighbours.items():
         assert 0 < len(mine) <= 2 * RINGS
         assert all(host in neighbours[other] for other in mine)
 
 
-def test_the_overlay_stays_connected_when_a_tenth_of_the_hosts_is_gone():
+def test_gossip_graph_stays_connected_when_a_tenth_of_the_hosts_fail():
     dead = set(HOSTS[::10])
     neighbours = {host: rings_of(host, HOSTS).neighbours() for host in HOSTS}
     seen, todo = set(), [HOSTS[1]]
@@ -36,12 +36,12 @@ def test_the_overlay_stays_connected_when_a_tenth_of_the_hosts_is_gone():
 
 
 @pytest.mark.parametrize(("size", "expected"), [(1, 0), (2, 1), (3, 2), (4, 3)])
-def test_a_small_cluster_has_everybody_or_as_many_as_there_are(size, expected):
+def test_small_cluster_gossips_to_every_peer(size, expected):
     rings = rings_of(HOSTS[0], HOSTS[:size])
     assert len(rings.targets(Random(1), None)) == expected
 
 
-def test_what_came_from_a_host_does_not_go_back_to_it():
+def test_gossip_targets_exclude_the_sender():
     rings = rings_of(HOSTS[0], HOSTS)
     source = rings.neighbours()[0]
     targets = rings.targets(Random(1), source)
@@ -50,7 +50,7 @@ def test_what_came_from_a_host_does_not_go_back_to_it():
     assert len(targets) == len(rings.neighbours()) - 1 + RANDOM_NEIGHBOURS
 
 
-def test_removing_and_adding_again_is_as_if_nothing_happened():
+def test_removing_and_re_adding_a_host_restores_the_gossip_neighbours():
     rings = rings_of(HOSTS[0], HOSTS)
     before = rings.neighbours()
     rings.remove(before[0])
@@ -61,7 +61,7 @@ def test_removing_and_adding_again_is_as_if_nothing_happened():
     assert len(rings) == len(HOSTS), "this host never leaves its own rings"
 
 
-def test_news_goes_to_who_came_and_no_more_to_who_went():
+def test_gossip_targets_follow_joins_and_departures():
     rings, random = rings_of(HOSTS[0], HOSTS[:40]), Random(1)
 
     def told():
@@ -76,7 +76,7 @@ def test_news_goes_to_who_came_and_no_more_to_who_went():
         assert gone not in told()
 
 
-def test_neighbours_are_fixed_for_all_versions_and_one_more_host_is_told():
+def test_gossip_targets_are_stable_ring_neighbours_plus_one_random_host():
     rings = rings_of(HOSTS[0], HOSTS)
     assert [HOSTS.index(host) for host in rings.neighbours()] == [35, 9, 7, 25, 52]
     others = sorted({*HOSTS[1:]} - {*rings.neighbours()})

@@ -94,7 +94,7 @@ def raw_item(item: Item) -> list:
 # --- what goes in comes out -------------------------------------------------------------------------------
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("shape", MESSAGE_TYPES, ids=lambda shape: shape.__name__)
-def test_every_message_type_comes_back_as_it_was_sent(shape):
+def test_every_message_type_round_trips_through_the_codec(shape):
     @settings(max_examples=settings.default.max_examples // 3)  # most types have two or three plain fields
     @given(MESSAGES_OF[shape])
     def check(message):
@@ -104,7 +104,7 @@ def test_every_message_type_comes_back_as_it_was_sent(shape):
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(300, 65535 - 40))
-def test_a_probe_has_exactly_the_size_asked_for(nonce, size):
+def test_mtu_probe_has_exactly_the_requested_size(nonce, size):
     data = encode_probe(nonce, size)
     assert len(data) == size
     (message,) = decode_messages(data)
@@ -115,7 +115,7 @@ def test_a_probe_has_exactly_the_size_asked_for(nonce, size):
 
 
 @given(st.lists(MESSAGES, max_size=20))
-def test_messages_come_back_in_order(messages):
+def test_joined_messages_decode_in_their_original_order(messages):
     parts = [encode_message(message) for message in messages]
     joined = join(parts)
     assert decode_messages(joined) == messages
@@ -123,13 +123,13 @@ def test_messages_come_back_in_order(messages):
 
 
 @given(GOSSIPED_ITEMS)
-def test_every_gossiped_item_comes_back_from_wire_and_disk(item):
+def test_gossiped_record_round_trips_on_the_wire_and_on_disk(item):
     assert decode_item(encode_item(item)) == item
     assert decode_item(encode_item(item), local=True) == item
 
 
 @given(LOCAL_ITEMS)
-def test_local_items_come_back_from_disk_and_are_refused_from_the_wire(item):
+def test_host_local_record_decodes_from_disk_but_not_from_the_wire(item):
     assert decode_item(encode_item(item), local=True) == item
     with pytest.raises(WireError) as caught:
         decode_item(encode_item(item))
@@ -138,11 +138,11 @@ def test_local_items_come_back_from_disk_and_are_refused_from_the_wire(item):
 
 
 @given(st.lists(GOSSIPED_ITEMS, max_size=20))
-def test_news_of_encoded_items_is_the_same_as_news_of_items(items):
+def test_update_built_from_pre_encoded_records_has_identical_bytes(items):
     assert encode_news([encode_item(item) for item in items]) == encode_message(News(tuple(items)))
 
 
-def test_the_layout_is_the_documented_one():
+def test_messages_and_records_have_the_documented_layout():
     assert msgpack.unpackb(join([encode_message(Ping(7, A, View(5, 1)))])) == [[1, 7, A, [5, 1]]]
     assert msgpack.unpackb(encode_message(BlockAnswer(5, (), "no space"))) == [14, 5, [], "no space"]
     assert raw_item(ENDPOINT) == [
@@ -157,11 +157,11 @@ def test_the_layout_is_the_documented_one():
 
 @pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 2**16, 2**32 - 1, 2**32, 2**63 - 1])
 @pytest.mark.parametrize(("shape", "tag"), [(Ping, 1), (Ack, 2)])
-def test_probes_have_the_bytes_that_the_encoder_of_other_messages_would_write(shape, tag, number):
+def test_fast_ping_and_ack_encoding_matches_msgpack(shape, tag, number):
     assert encode_message(shape(number, A, View(number, 1))) == msgpack.packb([tag, number, A, [number, 1]])
 
 
-def test_as_many_parts_as_an_array_holds_are_joined_and_no_more():
+def test_encoding_more_messages_or_records_than_the_limit_fails():
     done = encode_message(Done())
     assert decode_messages(join([done] * ARRAY_MAX)) == [Done()] * ARRAY_MAX
     with pytest.raises(ValueError):
@@ -170,7 +170,7 @@ def test_as_many_parts_as_an_array_holds_are_joined_and_no_more():
         encode_news([encode_item(MEMBER)] * (MAX_ITEMS_PER_MESSAGE + 1))
 
 
-def test_an_item_that_no_stream_would_carry_is_the_callers_fault():
+def test_encoding_an_oversized_record_raises_bad_request():
     labels = {f"{n:0255}": "x" * 1024 for n in range(60)}
     huge = Item(Kind.NETWORK, A, Version(0, 1, B), Network("blue", "overlay", (), labels=labels))
     with pytest.raises(BadRequest) as caught:
@@ -185,7 +185,7 @@ def test_messages_with_unknown_tags_are_skipped():
     assert decode_messages(data) == [Nack(7)]
 
 
-def test_items_of_unknown_kinds_are_kept_and_go_on_as_they_came():
+def test_record_of_unknown_kind_is_re_encoded_unchanged():
     odd = [31, *raw_item(MEMBER)[1:-1], {"of": "a newer host", "with": [1, [b"x", None]]}]
     data = wire([8, [odd, raw_item(MEMBER), odd]])
     (news,) = decode_messages(data)
@@ -196,12 +196,12 @@ def test_items_of_unknown_kinds_are_kept_and_go_on_as_they_came():
 
 
 @pytest.mark.parametrize("kind", [0, 256, -1, 2**40])
-def test_a_number_that_no_kind_can_have_is_refused(kind):
+def test_out_of_range_record_kind_is_refused(kind):
     with pytest.raises(WireError, match="invalid fields"):
         decode_item(msgpack.packb([kind, *raw_item(MEMBER)[1:]]), local=True)
 
 
-def test_an_unknown_local_kind_is_taken_from_the_disk_and_from_nobody_else():
+def test_unknown_host_local_kind_is_accepted_only_from_disk():
     encoded = msgpack.packb([99, *raw_item(MEMBER)[1:-1], None])
     assert encode_item(decode_item(encoded, local=True)) == encoded
     with pytest.raises(WireError) as caught:
@@ -209,13 +209,13 @@ def test_an_unknown_local_kind_is_taken_from_the_disk_and_from_nobody_else():
     assert caught.value.reason == "local-kind"
 
 
-def test_fields_of_a_message_beyond_those_known_are_ignored():
+def test_unknown_trailing_message_fields_are_ignored():
     assert decode_messages(wire([1, 7, A, [5, 1, "new"], "new", [1]])) == [Ping(7, A, View(5, 1))]
     assert decode_messages(wire([14, 5, [], "no space", "new"])) == [BlockAnswer(5, (), "no space")]
     assert decode_messages(wire([8, [[*raw_item(MEMBER), 5, "beyond the body"]], "new"])) == [News((MEMBER,))]
 
 
-def test_fields_of_a_body_beyond_those_known_are_kept_and_stay_when_the_others_change():
+def test_unknown_record_fields_survive_edits_to_known_fields():
     newer = raw_item(MEMBER)
     newer[-1] = [*newer[-1], "new", {"a": [1]}]
     encoded = msgpack.packb(newer)
@@ -226,7 +226,7 @@ def test_fields_of_a_body_beyond_those_known_are_kept_and_stay_when_the_others_c
     assert msgpack.unpackb(encode_item(moved))[-1][-2:] == ["new", {"a": [1]}]
 
 
-def test_a_suspicion_of_a_newer_host_goes_on_with_all_that_it_says_of_itself():
+def test_suspicion_with_unknown_member_fields_is_re_encoded_unchanged():
     data = wire([6, A, 5, B, [*raw_item(MEMBER)[-1], "new", {"a": [1]}]])
     (claim,) = decode_messages(data)
     assert claim.facts.rest == ("new", {"a": (1,)})
@@ -303,15 +303,15 @@ def test_fields_with_defaults_may_be_missing():
         (wire([14, "5", []]), "bad-message"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_refused_with_its_reason(data, reason):
+def test_malformed_message_is_refused_with_the_reason(data, reason):
     assert reason_of(data) == reason
 
 
-def test_one_bad_message_refuses_the_whole_datagram():
+def test_one_malformed_message_invalidates_the_whole_datagram():
     assert reason_of(wire([4, 7], [4, "x"])) == "bad-message"
 
 
-def test_nesting_up_to_the_bound_is_taken():
+def test_nesting_is_accepted_only_up_to_the_depth_limit():
     deepest = b"\xc0"
     for _ in range(6):  # the array of messages and the message are the other two
         deepest = b"\x91" + deepest
@@ -336,7 +336,7 @@ BAD_ITEMS = {
 
 
 @pytest.mark.parametrize("changes", BAD_ITEMS.values(), ids=BAD_ITEMS.keys())
-def test_an_item_with_a_wrong_field_is_refused(changes):
+def test_record_with_an_invalid_field_is_refused(changes):
     raw = raw_item(MEMBER)
     for index, value in changes.items():
         raw[index] = value
@@ -392,13 +392,13 @@ def test_addresses_have_exactly_4_or_16_bytes(make, size):
         "attachment without",
     ],
 )
-def test_the_body_must_be_what_kind_and_deadness_say(item):
+def test_record_body_must_match_its_kind_and_tombstone_flag(item):
     with pytest.raises(WireError) as caught:
         decode_item(encode_item(item), local=True)
     assert caught.value.reason == "bad-item"
 
 
-def test_network_maps_are_bounded_in_count_and_length():
+def test_network_labels_are_limited_in_count_length_and_type():
     def with_labels(labels) -> bytes:
         raw = raw_item(NETWORK)
         raw[8][11] = labels
@@ -441,19 +441,19 @@ def only_wire_errors(data: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_raise_nothing_but_wire_errors(data):
+def test_decoding_random_bytes_raises_only_wire_errors(data):
     only_wire_errors(data)
 
 
 @given(
     st.lists(st.one_of(_ANYTHING, st.tuples(st.integers(0, 20), _ANYTHING, _ANYTHING, _ANYTHING)), max_size=4)
 )
-def test_arbitrary_objects_raise_nothing_but_wire_errors(value):
+def test_decoding_random_msgpack_objects_raises_only_wire_errors(value):
     only_wire_errors(msgpack.packb(value))
 
 
 @given(MESSAGES, st.data())
-def test_a_message_with_one_value_replaced_raises_nothing_but_wire_errors(message, data):
+def test_decoding_a_mutated_message_raises_only_wire_errors(message, data):
     raw = msgpack.unpackb(encode_message(message))
     where = raw
     while True:
@@ -466,7 +466,7 @@ def test_a_message_with_one_value_replaced_raises_nothing_but_wire_errors(messag
 
 
 @given(GOSSIPED_ITEMS | LOCAL_ITEMS, st.data())
-def test_a_damaged_item_raises_nothing_but_wire_errors(item, data):
+def test_decoding_a_corrupted_record_raises_only_wire_errors(item, data):
     encoded = bytearray(encode_item(item))
     for _ in range(data.draw(st.integers(1, 3))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
@@ -474,17 +474,17 @@ def test_a_damaged_item_raises_nothing_but_wire_errors(item, data):
 
 
 @given(st.lists(MESSAGES, min_size=1, max_size=3))
-def test_every_truncation_is_refused(messages):
+def test_truncated_message_is_refused_at_every_length(messages):
     data = join([encode_message(message) for message in messages])
     for size in range(len(data)):
         assert reason_of(data[:size]) == "not-msgpack"
 
 
-def test_what_is_longer_than_any_blob_is_refused_unread():
+def test_input_above_the_maximum_payload_size_is_refused():
     assert reason_of(b"\x91\x92\x63\xc6\x00\x02\x00\x00" + bytes(1 << 17)) == "not-msgpack"
 
 
-def test_the_largest_stamps_message_and_grants_fit():
+def test_largest_announcement_and_block_reply_round_trip():
     stamps = tuple(Stamp(4, A, Version(2**63 - 1, 2**63 - 1, B)) for _ in range(1024))
     assert decode_messages(join([encode_message(Announce(stamps))])) == [Announce(stamps)]
     grant = Item(Kind.GRANT, A, Version(0, 0, b""), Grant(A, 0, 64, B, A, A, (A, B)))
@@ -493,18 +493,18 @@ def test_the_largest_stamps_message_and_grants_fit():
     ]
 
 
-def test_an_attachment_with_a_long_request_is_kept():
+def test_attachment_with_a_long_request_round_trips():
     attachment = Attachment("boot", 5, "/run/netns/x", "eth0", "mh1", "mp1", "r" * 4096)
     item = Item(Kind.ATTACHMENT, A, Version(1, 1, B), attachment)
     assert decode_item(encode_item(item), local=True) == item
 
 
-def test_suspicions_and_acks_name_versions_as_they_are():
+def test_minimum_and_maximum_incarnations_round_trip():
     messages = [Suspect(A, 2**63 - 1, B, FACTS), Ack(0, A, View(0, 0))]
     assert decode_messages(join([encode_message(message) for message in messages])) == messages
 
 
-def test_an_item_that_could_not_be_passed_on_is_refused_at_the_door():
+def test_record_too_large_to_forward_is_refused_on_receipt():
     """A stream's blob has room for a little more than the largest item."""
     labels = {f"{n:03d}": "x" * 1021 for n in range(64)}
     while True:
@@ -521,31 +521,31 @@ def test_an_item_that_could_not_be_passed_on_is_refused_at_the_door():
 
 
 @pytest.mark.parametrize("count", [15, 16, 256])
-def test_news_of_as_many_items_as_a_message_takes_comes_back(count):
+def test_update_with_up_to_256_records_round_trips(count):
     assert decode_messages(join([encode_news([encode_item(MEMBER)] * count)])) == [News((MEMBER,) * count)]
 
 
-def test_no_probe_is_made_that_would_not_have_its_size():
+def test_mtu_probe_below_the_minimum_padded_size_is_refused():
     assert len(encode_probe(1, 263)) == 263
     with pytest.raises(ValueError, match="no padded probe has 262 bytes"):
         encode_probe(1, 262)
 
 
-def test_the_largest_item_of_the_highest_kind_and_the_largest_blob_are_taken():
+def test_maximum_size_record_and_payload_are_accepted():
     item, blob = msgpack.packb([255, A, 0, 0, b"", False, A, 0, bytes(65488)]), wire([99, bytes(69624)])
     assert (len(item), len(blob)) == (ITEM_MAX_BYTES, STREAM_BLOB_MAX_BYTES)
     assert encode_item(decode_item(item, local=True)) == item
     assert decode_messages(blob) == []
 
 
-def test_endpoints_share_the_values_that_many_have_alike():
+def test_decoded_endpoints_share_common_values_in_memory():
     values = operator.attrgetter("origin", "version.writer", "body.network", "body.host", "body.ifname")
     one, other = (values(decode_item(encode_item(ENDPOINT))) for _ in range(2))
     assert list(map(operator.is_, one, other)) == [True] * 5
 
 
 @pytest.mark.parametrize("added", [7, msgpack.ExtType(1, b""), [[[[[[[[0]]]]]]]]])
-def test_a_ping_with_a_field_of_a_later_version_has_the_same_limits_as_any_message(added):
+def test_ping_with_an_unknown_field_obeys_the_usual_decoding_limits(added):
     data = msgpack.packb([[1, 5, bytes(16), [1, 1], added]])
     if added == 7:
         assert decode_messages(data) == [Ping(5, bytes(16), View(1, 1))]

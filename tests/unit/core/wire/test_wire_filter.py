@@ -54,17 +54,17 @@ def wanted(payload: bytes) -> bool:
     st.sampled_from([TAG, bytes(4), b"\xde\xad\xbe\xee", b"\0\0\0\1"]),
     st.binary(max_size=60),
 )
-def test_the_program_admits_exactly_what_it_should(version, rest, tag, tail):
+def test_socket_filter_checks_version_length_and_session_tag(version, rest, tag, tail):
     payload = version + rest + tag + tail
     assert interpret(program(TAG), bytes(8) + payload) == (0xFFFFFFFF if wanted(payload) else 0)
 
 
-def test_a_tag_of_another_size_is_refused():
+def test_socket_filter_refuses_a_session_tag_of_the_wrong_size():
     with pytest.raises(ValueError):
         program(b"\0" * 8)
 
 
-def test_the_packed_program_is_an_array_of_sock_filter():
+def test_packed_filter_is_an_array_of_sock_filter_structs():
     instructions = program(TAG)
     packed = pack(instructions)
     assert [struct.unpack_from("=HBBI", packed, at) for at in range(0, len(packed), 8)] == instructions
@@ -79,7 +79,7 @@ def attach(sock: socket.socket, packed: bytes) -> None:
 
 
 @pytest.mark.parametrize("family, address", [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
-def test_the_kernel_keeps_junk_out_of_the_socket(family, address):
+def test_attached_socket_filter_drops_junk_datagrams_in_the_kernel(family, address):
     a, b = Host("a"), Host("b")
     b.sealer.set_session(a.id, a.session)
     acquainted(a, b)

@@ -26,7 +26,7 @@ def greet(asker: Host, answerer: Host, now: float = 0.0) -> tuple[Greeting, Gree
 
 
 # --- the flows ----------------------------------------------------------------------------------------------
-def test_a_hello_and_its_answer_let_the_asker_send_and_its_first_datagram_proves_it():
+def test_handshake_completes_with_hello_reply_and_first_datagram():
     a, b = Host("a", incarnation=5), Host("b", incarnation=9)
     b.known[a.id] = 4
     hello = a.sealer.hello(0.0)
@@ -44,7 +44,7 @@ def test_a_hello_and_its_answer_let_the_asker_send_and_its_first_datagram_proves
     assert a.open(b.sealer.seal(a.id, PING)) == Data(b.id, PING)
 
 
-def test_a_restarted_sender_is_read_again_after_one_round_trip():
+def test_restarted_sender_has_a_session_again_after_one_round_trip():
     a, b = Host("a"), Host("b")
     acquainted(a, b)
     b.open(a.sealer.seal(b.id, PING))
@@ -62,14 +62,14 @@ def test_a_restarted_sender_is_read_again_after_one_round_trip():
     assert a.open(b.sealer.seal(a.id, PING)) == Data(b.id, PING)
 
 
-def test_a_host_learns_from_an_answer_that_it_has_lived_before():
+def test_hello_reply_tells_a_host_its_previously_known_incarnation():
     a, b = Host("a", incarnation=1000), Host("b")
     b.known[a.id] = 5000
     greeting, greeted = greet(a, b)
     assert (greeting.incarnation, greeted.my_incarnation_there) == (1000, 5000)
 
 
-def test_an_incarnation_from_before_is_answered_but_proves_nothing_until_it_is_raised():
+def test_hello_with_a_stale_incarnation_is_answered_but_opens_no_session():
     a, b = Host("a", incarnation=1000), Host("b")
     b.known[a.id] = 5000
     greet(a, b)
@@ -79,7 +79,7 @@ def test_an_incarnation_from_before_is_answered_but_proves_nothing_until_it_is_r
     assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=True)
 
 
-def test_greeting_by_a_key_that_is_not_primary_is_answered_under_that_key():
+def test_hello_under_a_secondary_key_is_answered_under_that_key():
     late, b = Host("late", Keyring((OLD_KEY,))), Host("b", Keyring((KEY, OLD_KEY)))
     greeting, greeted = greet(late, b)
     assert greeting.reply[2:4] == b"\x00\x42"
@@ -92,7 +92,7 @@ def test_greeting_by_a_key_that_is_not_primary_is_answered_under_that_key():
     assert stranger.open(answer) == Who(SOURCE)
 
 
-def test_one_challenge_is_good_for_one_answer_but_each_hello_has_its_own():
+def test_each_hello_challenge_accepts_only_one_reply():
     a, b, c = Host("a"), Host("b"), Host("c")
     hello = a.sealer.hello(0.0)
     from_b, from_c = b.open(hello).reply, c.open(hello).reply
@@ -102,7 +102,7 @@ def test_one_challenge_is_good_for_one_answer_but_each_hello_has_its_own():
 
 
 # --- what is not believed -----------------------------------------------------------------------------------
-def test_an_answer_is_believed_once_and_in_time_only():
+def test_hello_reply_is_accepted_once_and_within_five_seconds():
     a, b = Host("a"), Host("b")
     reply = b.open(a.sealer.hello(100.0), 100.0).reply
     assert refused(a, reply, 105.1).reason == "not-asked"
@@ -111,7 +111,7 @@ def test_an_answer_is_believed_once_and_in_time_only():
     assert refused(a, reply, 205.0).reason == "not-asked"
 
 
-def test_an_answer_without_a_question_is_refused():
+def test_unsolicited_hello_reply_is_refused():
     a, b = Host("a"), Host("b")
     reply = b.open(a.sealer.hello(0.0)).reply
     a.sealer._hello_exchange._open_challenges.clear()
@@ -119,7 +119,7 @@ def test_an_answer_without_a_question_is_refused():
     assert a.sealer.session_of(b.id) is None
 
 
-def test_an_answer_with_a_wrong_challenge_is_refused():
+def test_hello_reply_with_a_wrong_challenge_is_refused():
     a, b = Host("a"), Host("b")
     a.sealer.hello(0.0)
     greeter = b.sealer._hello_exchange
@@ -132,7 +132,7 @@ def test_an_answer_with_a_wrong_challenge_is_refused():
     assert a.sealer.session_of(b.id) is None
 
 
-def test_an_answer_to_another_host_or_an_earlier_start_is_refused():
+def test_hello_reply_for_another_host_or_session_is_refused():
     a, b, c = Host("a"), Host("b"), Host("c")
     reply = b.open(a.sealer.hello(0.0)).reply
     assert refused(c, reply).reason == "not-for-me"
@@ -141,7 +141,7 @@ def test_an_answer_to_another_host_or_an_earlier_start_is_refused():
     assert refused(a, reply[:4] + a.sealer.tag + reply[8:]).reason == "bad-tag"
 
 
-def test_an_answer_from_before_a_known_incarnation_is_refused():
+def test_hello_reply_with_a_stale_incarnation_is_refused():
     a, b = Host("a"), Host("b", incarnation=1000)
     hello = a.sealer.hello(0.0)
     held_back = b.open(hello).reply
@@ -152,7 +152,7 @@ def test_an_answer_from_before_a_known_incarnation_is_refused():
     assert a.sealer.session_of(b.id) == b.session
 
 
-def test_an_answer_in_a_retired_session_is_refused():
+def test_hello_reply_from_a_retired_session_is_refused():
     a, b = Host("a"), Host("b")
     held_back = b.open(a.sealer.hello(0.0)).reply
     a.sealer.set_session(b.id, b.session)
@@ -162,7 +162,7 @@ def test_an_answer_in_a_retired_session_is_refused():
     assert a.sealer.session_of(b.id) == b.session
 
 
-def test_a_replayed_hello_and_a_held_back_datagram_do_not_bring_a_dead_session_back():
+def test_replayed_hello_and_delayed_datagram_do_not_revive_an_old_session():
     a, b = Host("a", incarnation=1000), Host("b")
     hello = a.sealer.hello(0.0)  # recorded on its way elsewhere: b never sees it
     a.sealer.set_session(b.id, b.session)
@@ -175,7 +175,7 @@ def test_a_replayed_hello_and_a_held_back_datagram_do_not_bring_a_dead_session_b
     assert b.sealer.session_of(a.id) == a.session
 
 
-def test_a_candidate_that_was_overtaken_is_retired():
+def test_half_open_session_is_retired_when_a_newer_session_is_established():
     a, b = Host("a"), Host("b")
     hello = a.sealer.hello(0.0)
     b.open(hello)
@@ -188,7 +188,7 @@ def test_a_candidate_that_was_overtaken_is_retired():
     assert b.sealer.session_of(a.id) == a.session
 
 
-def test_a_replay_window_survives_the_proof_of_a_candidate():
+def test_replay_window_survives_handshake_completion():
     a, b = Host("a"), Host("b")
     greet(a, b)
     datagram = a.sealer.seal(b.id, PING)
@@ -197,7 +197,7 @@ def test_a_replay_window_survives_the_proof_of_a_candidate():
     assert refused(b, datagram).reason == "replayed"
 
 
-def test_ones_own_hello_is_told_from_a_clones():
+def test_reflected_own_hello_is_distinguished_from_a_clones_hello():
     a = Host("a")
     hello = a.sealer.hello(0.0)
     assert refused(a, hello).reason == "own-session"
@@ -205,7 +205,7 @@ def test_ones_own_hello_is_told_from_a_clones():
     assert refused(a, hello).reason == "own-id"
 
 
-def test_who_greets_with_my_id_is_told_that_i_am_here_and_can_tell_that_from_any_other_answer():
+def test_clones_hello_gets_a_reply_that_reveals_the_duplicate_identity():
     a, b = Host("a"), Host("b")
     copy = Host("a")
     copy.session = b"c" * 16
@@ -220,7 +220,7 @@ def test_who_greets_with_my_id_is_told_that_i_am_here_and_can_tell_that_from_any
     assert a.sealer.session_of(a.id) is copy.sealer.session_of(a.id) is None
 
 
-def test_a_who_for_a_datagram_that_is_not_mine_is_refused():
+def test_handshake_request_citing_a_datagram_we_never_sent_is_refused():
     a, b, c = Host("a"), Host("b"), Host("c")
     for host in (a, c):
         host.sealer.set_session(b.id, b.session)
@@ -235,7 +235,7 @@ def test_a_who_for_a_datagram_that_is_not_mine_is_refused():
     assert refused(c, forged).reason == "not-asked"
 
 
-def test_a_replayed_who_causes_no_second_greeting():
+def test_replayed_handshake_request_is_refused():
     a, b = Host("a"), Host("b")
     a.sealer.set_session(b.id, b.session)
     first = refused(b, a.sealer.seal(b.id, PING)).answer
@@ -260,7 +260,7 @@ def one_of_each() -> dict[str, tuple[Host, bytes]]:
 
 
 @pytest.mark.parametrize("which", GREETINGS)
-def test_every_bit_flip_of_a_greeting_is_refused_and_the_original_still_counts(which):
+def test_handshake_datagram_with_any_flipped_bit_is_refused_without_side_effects(which):
     host, datagram = one_of_each()[which]
     for bit in range(8 * len(datagram)):
         damaged = bytearray(datagram)
@@ -273,7 +273,7 @@ def test_every_bit_flip_of_a_greeting_is_refused_and_the_original_still_counts(w
 
 
 @pytest.mark.parametrize("which", GREETINGS)
-def test_every_truncation_of_a_greeting_is_refused(which):
+def test_truncated_handshake_datagram_is_refused_at_every_length(which):
     host, datagram = one_of_each()[which]
     for size in range(len(datagram)):
         assert refused(host, datagram[:size], float(size)).reason == ("short" if size < 40 else "bad-tag")
@@ -281,7 +281,7 @@ def test_every_truncation_of_a_greeting_is_refused(which):
 
 @pytest.mark.parametrize("kind", [Type.HELLO, Type.HELLO_ACK, Type.WHO])
 @pytest.mark.parametrize("size", [0, 1, 11])
-def test_a_sealed_greeting_with_too_small_a_body_is_refused(kind, size):
+def test_authenticated_handshake_datagram_with_a_short_body_is_refused(kind, size):
     a, b = Host("a"), Host("b")
     destination = bytes(4) if kind == Type.HELLO else a.sealer.tag
     binding = a.id + a.session if kind == Type.HELLO_ACK else b""
@@ -289,7 +289,7 @@ def test_a_sealed_greeting_with_too_small_a_body_is_refused(kind, size):
     assert refused(a, datagram).reason == "malformed"
 
 
-def test_bytes_that_a_newer_host_adds_to_a_greeting_are_ignored():
+def test_unknown_trailing_bytes_in_a_hello_are_ignored():
     from meshd.core.wire.hello import Hello, pack_hello
 
     a, b = Host("a"), Host("b")
@@ -298,7 +298,7 @@ def test_bytes_that_a_newer_host_adds_to_a_greeting_are_ignored():
     assert (greeting.host, greeting.incarnation) == (b.id, 7)
 
 
-def test_unknown_and_stream_types_are_refused():
+def test_datagram_with_an_unknown_or_tcp_only_type_is_refused():
     a = Host("a")
     hello = a.sealer.hello(0.0)
     for kind in range(256):
@@ -308,7 +308,7 @@ def test_unknown_and_stream_types_are_refused():
 
 # --- amounts ------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("size", [0, 11, 12, 60])
-def test_no_answer_is_longer_than_what_it_answers(size):
+def test_handshake_reply_is_never_larger_than_its_request(size):
     a, b = Host("a"), Host("b")
     a.sealer.set_session(b.id, b.session)
     datagram = a.sealer.seal(b.id, bytes(size))
@@ -319,7 +319,7 @@ def test_no_answer_is_longer_than_what_it_answers(size):
     assert len(b.open(hello).reply) <= len(hello)
 
 
-def test_whos_are_limited_in_rate_by_time_alone():
+def test_replies_to_unknown_sessions_are_limited_to_20_per_second():
     a, b = Host("a"), Host("b")
     a.sealer.set_session(b.id, b.session)
 
@@ -331,7 +331,7 @@ def test_whos_are_limited_in_rate_by_time_alone():
     assert answers(100, 51.0) == 20
 
 
-def test_a_flood_of_hellos_is_cut_off_and_leaves_answers_and_data_readable():
+def test_hello_flood_is_rate_limited_without_blocking_replies_or_data():
     a, b, c = Host("a"), Host("b"), Host("c")
     acquainted(b, c)
     asked = b.sealer.hello(0.0)
@@ -346,7 +346,7 @@ def test_a_flood_of_hellos_is_cut_off_and_leaves_answers_and_data_readable():
     assert isinstance(b.open(a.sealer.hello(0.0), 1.0), Greeting)
 
 
-def test_candidates_and_open_challenges_are_bounded_and_the_oldest_go_first():
+def test_oldest_half_open_sessions_and_challenges_are_evicted_at_the_limit():
     b = Host("b")
     first, last = Host("first"), Host("last")
     greet(first, b)
@@ -363,7 +363,7 @@ def test_candidates_and_open_challenges_are_bounded_and_the_oldest_go_first():
     assert refused(b, first.open(oldest, 20.0).reply, 0.0).reason == "not-asked"
 
 
-def test_greetings_have_the_documented_layout_and_each_a_nonce_of_its_own():
+def test_handshake_datagrams_have_the_documented_layout_and_unique_nonces():
     a, b = Host("a", Keyring((KEY, OLD_KEY)), incarnation=5), Host("b", incarnation=9)
     b.known[a.id] = 4
     a.sealer.set_session(b.id, b.session)
@@ -384,13 +384,13 @@ def test_greetings_have_the_documented_layout_and_each_a_nonce_of_its_own():
 
 
 @pytest.mark.parametrize(("unpack", "size"), [(unpack_hello, 64), (unpack_ack, 64), (unpack_who, 12)])
-def test_a_body_may_be_longer_than_its_layout_and_not_one_byte_shorter(unpack, size):
+def test_handshake_body_may_be_longer_but_not_shorter_than_its_layout(unpack, size):
     assert unpack(bytes(size) + b"new") == unpack(bytes(size))
     with pytest.raises(WireError, match="wrong size"):
         unpack(bytes(size - 1))
 
 
-def test_an_expelled_host_gets_no_session_by_any_way_whichever_side_starts_anew():
+def test_expelled_host_gets_no_session_even_after_either_side_restarts():
     a, b = Host("a"), Host("b")
     acquainted(a, b)
     b.sealer.expel(a.id)

@@ -9,7 +9,7 @@ SECRETS = b"\1" * 32, b"\2" * 32, b"\3" * 32
 PUBLIC = tuple(map(hostkeys.public_key, SECRETS))
 
 
-def test_both_hosts_and_no_third_derive_the_same_key_for_one_direction():
+def test_pairwise_key_is_unique_to_two_hosts_and_one_direction():
     asked = hostkeys.pair_key(SECRETS[0], PUBLIC[1], (A, B))
     assert hostkeys.pair_key(SECRETS[1], PUBLIC[0], (A, B)) == asked
     others = [
@@ -19,7 +19,7 @@ def test_both_hosts_and_no_third_derive_the_same_key_for_one_direction():
     assert asked not in others
 
 
-def test_a_signature_counts_for_one_cluster_host_and_number():
+def test_expulsion_signature_is_bound_to_cluster_host_and_sequence_number():
     operator = Ed25519PrivateKey.from_private_bytes(b"\4" * 32)
     public, text = operator.public_key().public_bytes_raw(), hostkeys.expulsion_text(A, B, 1)
     signature = operator.sign(text)

@@ -31,7 +31,7 @@ def sealed(prefix, clear, body):
 @pytest.mark.parametrize(
     ("kind", "key_id", "prefix"), [(Type.KEY_ASK, 0, "51070000"), (Type.JOIN_ASK, 5, "51080005")]
 )
-def test_a_question_has_the_documented_layout_and_is_as_long_as_its_answer(kind, key_id, prefix):
+def test_key_request_has_the_documented_layout_and_the_size_of_its_reply(kind, key_id, prefix):
     datagram = seal_request(kind, key_id, SHARED, ASKER, KeyRequest(TEXT, VERSION, b"p" * 32), NONCE)
     assert datagram == sealed(prefix, ASKER, TEXT + PACKED_VERSION + b"p" * 32 + bytes(67))
     assert len(datagram) == len(seal_answer(SHARED, TEXT, Answer.GIVEN, GIVEN, NONCE))
@@ -41,7 +41,7 @@ def test_a_question_has_the_documented_layout_and_is_as_long_as_its_answer(kind,
 
 
 @pytest.mark.parametrize(("number", "name"), list(enumerate(["GIVEN", "IN_USE", "USED_UP", "EXPIRED"])))
-def test_an_answer_has_the_documented_layout_and_may_grow(number, name):
+def test_key_reply_has_the_documented_layout_and_allows_trailing_bytes(number, name):
     body = bytes([number]) + PACKED_GIVEN
     assert seal_answer(SHARED, TEXT, Answer[name], GIVEN, NONCE) == sealed("51090000", TEXT, body)
     assert open_answer(SHARED, sealed("51090000", TEXT, body + b"new")) == (number, GIVEN)
@@ -52,7 +52,7 @@ def test_an_answer_has_the_documented_layout_and_may_grow(number, name):
     [(sealed("51090000", TEXT, bytes(146)), "malformed"), (b"\x51\x09", "bad-tag")],
     ids=["body", "header"],
 )
-def test_an_answer_that_is_too_short_is_refused(datagram, reason):
+def test_truncated_key_reply_is_refused(datagram, reason):
     with pytest.raises(WireError) as caught:
         open_answer(SHARED, datagram)
     assert caught.value.reason == reason

@@ -33,14 +33,14 @@ TEXT = base64.b64encode(KEY.secret).decode()
 
 
 @given(RINGS)
-def test_a_keyring_comes_back_as_it_was_written(keys):
+def test_keyring_round_trips_through_its_file_format(keys):
     ring = Keyring(tuple(keys))
     assert parse_keyring(format_keyring(ring), "keyring") == ring
     assert ring.primary is keys[0]
     assert all(ring.get(key.id) is key for key in keys)
 
 
-def test_comments_blank_lines_and_capitals_are_allowed():
+def test_keyring_file_allows_comments_blank_lines_and_upper_case():
     text = f"# the ring\n\n  ABCD:{TEXT}  # primary\n\t\n{format_key(OLD_KEY)}"
     assert parse_keyring(text, "keyring").keys == (RingKey(0xABCD, KEY.secret), OLD_KEY)
 
@@ -50,11 +50,11 @@ def test_comments_blank_lines_and_capitals_are_allowed():
     [f'"1234:{TEXT}",', f"\u201c1234:{TEXT}\u201d", f"\u200b1234:\u00a0{TEXT}\u00ad", f"\uff11234 : {TEXT}."],
     ids=["quoted", "typographic quotes", "unseen", "fullwidth"],
 )
-def test_what_surrounds_a_pasted_key_is_no_part_of_it(pasted):
+def test_quotes_and_invisible_characters_around_a_pasted_key_are_ignored(pasted):
     assert parse_keyring(pasted, "keyring") == Keyring((KEY,))
 
 
-def test_an_id_that_is_not_on_the_ring_has_no_key():
+def test_unknown_key_id_returns_no_key():
     assert Keyring((KEY,)).get(OLD_KEY.id) is None
 
 
@@ -81,7 +81,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("text, words", BAD.items(), ids=list(BAD.values()))
-def test_a_bad_keyring_is_one_line_that_names_the_place_and_not_the_secret(text, words):
+def test_keyring_error_names_the_file_without_leaking_the_secret(text, words):
     with pytest.raises(ConfigError) as caught:
         parse_keyring(text, "/etc/meshd/keyring")
     said = caught.value.what + caught.value.hint
@@ -93,18 +93,18 @@ def test_a_bad_keyring_is_one_line_that_names_the_place_and_not_the_secret(text,
         assert not secret or secret[:8] not in said
 
 
-def test_too_many_keys_are_refused():
+def test_keyring_with_too_many_keys_is_refused():
     text = "".join(format_key(RingKey(n, bytes([n] * 32))) + "\n" for n in range(RING_KEYS_MAX + 1))
     with pytest.raises(ConfigError, match="at most"):
         parse_keyring(text, "keyring")
 
 
-def test_an_empty_ring_cannot_be_made():
+def test_empty_keyring_is_refused():
     with pytest.raises(ValueError):
         Keyring(())
 
 
-def test_no_repr_shows_a_secret():
+def test_printed_keys_do_not_reveal_their_secrets():
     shown = repr(Keyring((KEY, OLD_KEY))) + str(KEY) + f"{OLD_KEY}"
     assert "1234" in shown
     assert KEY.secret[:4].hex() not in shown
@@ -130,7 +130,7 @@ def test_derived_keys_follow_the_documented_schedule(secret, material):
     )
 
 
-def test_no_two_purposes_sessions_or_hosts_share_a_key():
+def test_derived_keys_differ_by_purpose_session_and_host():
     rng = random.Random(5)
     a, b, c, d = (rng.randbytes(16) for _ in range(4))
     keys = [

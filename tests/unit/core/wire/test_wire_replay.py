@@ -20,7 +20,7 @@ def accepts(window: ReplayWindow, counter: int) -> bool:
         max_size=200,
     )
 )
-def test_the_window_agrees_with_a_set_of_all_that_was_seen(counters):
+def test_replay_window_matches_a_reference_set_of_seen_counters(counters):
     window = ReplayWindow()
     seen: set[int] = set()
     for counter in counters:
@@ -31,34 +31,34 @@ def test_the_window_agrees_with_a_set_of_all_that_was_seen(counters):
 
 
 @given(st.permutations(range(REPLAY_WINDOW // 8)))
-def test_any_order_within_the_window_is_accepted_exactly_once(counters):
+def test_reordered_counters_within_the_replay_window_are_accepted_once(counters):
     window = ReplayWindow()
     assert all(accepts(window, counter) for counter in counters)
     assert not any(accepts(window, counter) for counter in counters)
 
 
-def test_the_edge_of_the_window_is_exact():
+def test_replay_window_covers_exactly_1024_counters():
     window = ReplayWindow()
     window.mark(1024)
     assert window.is_fresh(1)
     assert not window.is_fresh(0)
 
 
-def test_asking_changes_nothing():
+def test_checking_a_counter_does_not_move_the_replay_window():
     window = ReplayWindow()
     assert window.is_fresh(10**12)
     assert window.is_fresh(0)
     assert accepts(window, 0)
 
 
-def test_the_window_does_not_grow_with_the_jump():
+def test_replay_window_stays_bounded_after_a_large_counter_jump():
     window = ReplayWindow()
     for counter in (0, REPLAY_WINDOW - 1, REPLAY_WINDOW + 1, 2**47, 2**48):
         window.mark(counter)
         assert window._seen.bit_length() <= REPLAY_WINDOW
 
 
-def test_a_bucket_lets_its_rate_through_on_average_and_no_burst_above_a_second():
+def test_token_bucket_enforces_its_rate_with_a_one_second_burst():
     bucket = TokenBucket(20.0)
     assert sum(bucket.take(100.0) for _ in range(100)) == 20
     assert sum(bucket.take(100.5) for _ in range(100)) == 10

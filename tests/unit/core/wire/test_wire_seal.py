@@ -41,7 +41,7 @@ def reason(host: Host, datagram: bytes) -> str:
 
 # --- what goes in comes out ---------------------------------------------------------------------------------
 @given(st.lists(st.binary(max_size=PLAINTEXT_MAX_BYTES), max_size=5))
-def test_what_is_sealed_is_opened(plaintexts):
+def test_encrypted_datagram_decrypts_to_its_plaintext(plaintexts):
     a, b = Host("a"), Host("b")
     acquainted(a, b)
     for plaintext in plaintexts:
@@ -51,7 +51,7 @@ def test_what_is_sealed_is_opened(plaintexts):
         assert b.open(datagram) == Data(a.id, plaintext)
 
 
-def test_the_layout_is_the_documented_one(pair):
+def test_encrypted_datagram_has_the_documented_layout(pair):
     a, b = pair
     a.sealer.seal(b.id, b"")
     datagram = a.sealer.seal(b.id, HELLO)
@@ -71,7 +71,7 @@ def test_the_largest_plaintext_fits_and_one_byte_more_does_not(pair):
         a.sealer.seal(b.id, bytes(PLAINTEXT_MAX_BYTES + 1))
 
 
-def test_nothing_is_sealed_to_a_host_without_a_session():
+def test_encrypting_for_a_host_without_a_session_fails():
     a, b = Host("a"), Host("b")
     with pytest.raises(UnknownSession) as caught:
         a.sealer.seal(b.id, HELLO)
@@ -79,7 +79,7 @@ def test_nothing_is_sealed_to_a_host_without_a_session():
     assert isinstance(caught.value, PeerError)
 
 
-def test_no_nonce_repeats_under_one_key_whoever_it_is_sent_to():
+def test_nonces_are_unique_across_recipients_and_restarts():
     a, b, c = Host("a"), Host("b"), Host("c")
     acquainted(a, b, c)
     nonces = [a.sealer.seal(to.id, HELLO)[12:24] for _ in range(50) for to in (b, c)]
@@ -89,7 +89,7 @@ def test_no_nonce_repeats_under_one_key_whoever_it_is_sent_to():
     assert len(set(nonces)) == len(nonces)
 
 
-def test_a_renewed_session_seals_under_another_key_and_reads_nothing_that_was_read_before(pair):
+def test_renewed_session_uses_a_new_key_and_still_refuses_replays(pair):
     a, b = pair
     old = [a.sealer.seal(b.id, HELLO), b.sealer.seal(a.id, HELLO)]
     a.open(old[1])
@@ -105,7 +105,7 @@ def test_a_renewed_session_seals_under_another_key_and_reads_nothing_that_was_re
     assert reason(a, b.sealer.seal(a.id, HELLO)) == "replayed"
 
 
-def test_a_session_stops_before_its_counter_is_used_up(pair):
+def test_session_refuses_to_encrypt_once_its_counter_is_exhausted(pair):
     a, b = pair
     a.sealer._counter = SESSION_PACKETS_MAX - 1
     assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
@@ -113,7 +113,7 @@ def test_a_session_stops_before_its_counter_is_used_up(pair):
         a.sealer.seal(b.id, HELLO)
 
 
-def test_a_counter_beyond_the_limit_is_refused(pair):
+def test_datagram_with_a_counter_beyond_the_limit_is_refused(pair):
     a, b = pair
     datagram = bytearray(a.sealer.seal(b.id, HELLO))
     datagram[16:24] = SESSION_PACKETS_MAX.to_bytes(8, "big")
@@ -121,7 +121,7 @@ def test_a_counter_beyond_the_limit_is_refused(pair):
 
 
 # --- damage and forgery -------------------------------------------------------------------------------------
-def test_every_single_bit_flip_is_refused_and_the_original_still_opens(pair):
+def test_datagram_with_any_flipped_bit_is_refused_without_side_effects(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     reasons = set()
@@ -133,7 +133,7 @@ def test_every_single_bit_flip_is_refused_and_the_original_still_opens(pair):
     assert b.open(datagram) == Data(a.id, HELLO)
 
 
-def test_every_truncation_and_extension_is_refused(pair):
+def test_truncated_or_extended_datagram_is_refused(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     for size in range(len(datagram)):
@@ -162,7 +162,7 @@ def test_a_forged_tag_does_not_move_the_replay_window(pair):
     assert [b.open(datagram) for datagram in datagrams] == [Data(a.id, HELLO)] * 3
 
 
-def test_a_host_cannot_be_spoken_for_with_another_session_of_the_same_ring(pair):
+def test_datagram_is_attributed_to_the_host_that_owns_its_session(pair):
     """Every holder of the ring key can make datagrams, but under a learnt session they are of its host."""
     _, b = pair
     c = Host("c")
@@ -180,7 +180,7 @@ def test_a_replay_to_the_same_receiver_is_refused(pair):
     assert {reason(b, datagram) for datagram in datagrams} == {"replayed"}
 
 
-def test_a_replay_to_another_receiver_is_refused_whatever_its_header_says():
+def test_replay_to_another_receiver_is_refused_even_with_a_rewritten_header():
     a, b, c = Host("a"), Host("b"), Host("c")
     acquainted(a, b, c)
     datagram = a.sealer.seal(b.id, HELLO)
@@ -188,7 +188,7 @@ def test_a_replay_to_another_receiver_is_refused_whatever_its_header_says():
     assert reason(c, datagram[:4] + c.sealer.tag + datagram[8:]) == "bad-tag"
 
 
-def test_a_replay_to_the_restarted_receiver_is_refused_whatever_its_header_says(pair):
+def test_replay_to_a_restarted_receiver_is_refused_even_with_a_rewritten_header(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     b.restart()
@@ -208,7 +208,7 @@ def test_a_replay_after_the_senders_restart_is_refused_without_an_answer(pair):
         assert (error.reason, error.answer) == ("retired-session", None)
 
 
-def test_a_retired_session_is_never_learnt_again(pair):
+def test_retired_session_cannot_become_current_again(pair):
     a, b = pair
     old = a.session
     a.restart()
@@ -217,7 +217,7 @@ def test_a_retired_session_is_never_learnt_again(pair):
     assert b.sealer.session_of(a.id) == a.session
 
 
-def test_learning_the_current_session_again_keeps_the_window(pair):
+def test_setting_the_current_session_again_keeps_its_replay_window(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     b.open(datagram)
@@ -225,7 +225,7 @@ def test_learning_the_current_session_again_keeps_the_window(pair):
     assert reason(b, datagram) == "replayed"
 
 
-def test_a_forgotten_host_is_neither_read_nor_written(pair):
+def test_forgotten_session_can_neither_send_nor_receive(pair):
     a, b = pair
     datagram = a.sealer.seal(b.id, HELLO)
     b.sealer._sessions.forget(a.id)
@@ -239,13 +239,13 @@ def test_a_forgotten_host_is_neither_read_nor_written(pair):
     b.sealer._sessions.forget(Host("never heard of").id)
 
 
-def test_a_session_that_another_host_has_proved_is_not_taken_from_it(pair):
+def test_established_session_cannot_be_claimed_by_another_host(pair):
     a, b = pair
     assert not b.sealer.set_session(Host("thief").id, a.session)
     assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
 
 
-def test_a_host_does_not_learn_itself():
+def test_host_never_creates_a_session_with_itself():
     a = Host("a")
     assert not a.sealer.set_session(a.id, a.session)
     assert not a.sealer.set_session(a.id, bytes(16))
@@ -271,7 +271,7 @@ def test_retired_sessions_are_remembered_up_to_a_bound(monkeypatch):
 
 # --- order --------------------------------------------------------------------------------------------------
 @given(st.permutations(range(40)))
-def test_datagrams_in_any_order_within_the_window_are_opened_once(order):
+def test_reordered_datagrams_are_each_accepted_once(order):
     a, b = Host("a"), Host("b")
     acquainted(a, b)
     datagrams = [a.sealer.seal(b.id, bytes([n])) for n in range(40)]
@@ -279,7 +279,7 @@ def test_datagrams_in_any_order_within_the_window_are_opened_once(order):
     assert {reason(b, datagram) for datagram in datagrams} == {"replayed"}
 
 
-def test_a_datagram_older_than_the_window_is_refused(pair):
+def test_datagram_older_than_the_replay_window_is_refused(pair):
     a, b = pair
     datagrams = [a.sealer.seal(b.id, HELLO) for _ in range(REPLAY_WINDOW + 1)]
     b.open(datagrams[-1])
@@ -288,7 +288,7 @@ def test_a_datagram_older_than_the_window_is_refused(pair):
 
 
 # --- the ring -----------------------------------------------------------------------------------------------
-def test_every_key_on_the_ring_is_read_and_the_primary_one_is_sent_with():
+def test_any_ring_key_decrypts_but_only_the_primary_key_encrypts():
     a, b = Host("a", Keyring((OLD_KEY, KEY))), Host("b", Keyring((KEY, OLD_KEY)))
     acquainted(a, b)
     from_a, from_b = a.sealer.seal(b.id, HELLO), b.sealer.seal(a.id, HELLO)
@@ -297,7 +297,7 @@ def test_every_key_on_the_ring_is_read_and_the_primary_one_is_sent_with():
     assert a.open(from_b) == Data(b.id, HELLO)
 
 
-def test_an_unknown_key_is_refused_without_an_answer(pair):
+def test_datagram_with_an_unknown_key_is_refused_without_a_reply(pair):
     _, b = pair
     stranger = Host("stranger", Keyring((OLD_KEY,)))
     stranger.sealer.set_session(b.id, b.session)
@@ -305,13 +305,13 @@ def test_an_unknown_key_is_refused_without_an_answer(pair):
     assert (error.reason, error.answer) == ("unknown-key", None)
 
 
-def test_a_wrong_secret_under_a_known_id_is_refused(pair):
+def test_wrong_secret_under_a_known_key_id_is_refused(pair):
     a, b = pair
     a.sealer.keyring = Keyring((type(KEY)(KEY.id, bytes(32)),))
     assert reason(b, a.sealer.seal(b.id, HELLO)) == "bad-tag"
 
 
-def test_a_rotation_loses_nothing_and_a_removed_key_is_gone_at_once(pair):
+def test_key_rotation_loses_no_datagram_and_a_removed_key_is_refused(pair):
     a, b = pair
     for ring_a, ring_b in (
         (Keyring((KEY, OLD_KEY)), RING),  # installed on one
@@ -328,7 +328,7 @@ def test_a_rotation_loses_nothing_and_a_removed_key_is_gone_at_once(pair):
     assert reason(b, a.sealer.seal(b.id, HELLO)) == "unknown-key"
 
 
-def test_more_peers_than_cached_keys_are_all_read():
+def test_decryption_works_with_more_peers_than_the_key_cache_holds():
     b = Host("b")
     peers = [Host(f"peer {n}") for n in range(KEYS_CACHED + 20)]
     for peer in peers:
@@ -339,7 +339,7 @@ def test_more_peers_than_cached_keys_are_all_read():
     assert len(b.sealer._aeads) == KEYS_CACHED
 
 
-def test_a_retired_session_is_no_candidate():
+def test_retired_session_cannot_start_a_new_handshake():
     table = sessions.Sessions(b"m" * 16)
     host, old, new = b"h" * 16, b"o" * 16, b"n" * 16
     table.set_current(host, old)
@@ -349,7 +349,7 @@ def test_a_retired_session_is_no_candidate():
     assert table.current(host).session == new
 
 
-def test_no_session_has_the_tag_that_means_nobody(monkeypatch):
+def test_session_tag_never_equals_the_reserved_zero_tag(monkeypatch):
     class Zeros:
         def digest(self) -> bytes:
             return bytes(32)
@@ -359,7 +359,7 @@ def test_no_session_has_the_tag_that_means_nobody(monkeypatch):
 
 
 # --- padded probes ------------------------------------------------------------------------------------------
-def test_a_probe_may_be_as_large_as_any_packet_and_nothing_else_may(pair):
+def test_only_mtu_probes_may_exceed_the_datagram_size_limit(pair):
     a, b = pair
     most = MTU_PROBE_MAX_BYTES - 40
     probe = a.sealer.seal(b.id, bytes(most), probe=True)
@@ -371,7 +371,7 @@ def test_a_probe_may_be_as_large_as_any_packet_and_nothing_else_may(pair):
         a.sealer.seal(b.id, bytes(PLAINTEXT_MAX_BYTES + 1))
 
 
-def test_what_is_longer_than_its_type_may_be_is_refused_before_any_key_is_tried(pair):
+def test_oversized_datagram_is_refused_before_decryption(pair):
     a, b = pair
     hello = a.sealer.hello(0.0)
     assert reason(b, hello + bytes(DATAGRAM_MAX_BYTES + 1 - len(hello))) == "long"
@@ -379,7 +379,7 @@ def test_what_is_longer_than_its_type_may_be_is_refused_before_any_key_is_tried(
     assert reason(b, probe + b"x") == "long"
 
 
-def test_the_ring_key_of_a_hosts_last_datagram_that_verified_is_known():
+def test_ring_key_of_a_peers_last_authenticated_datagram_is_recorded():
     a, b = Host("a"), Host("b", Keyring((KEY, OLD_KEY)))
     assert b.sealer.ring_key_of(a.id) == -1
     acquainted(a, b)
@@ -391,7 +391,7 @@ def test_the_ring_key_of_a_hosts_last_datagram_that_verified_is_known():
         assert b.sealer.ring_key_of(a.id) == key.id
 
 
-def test_the_keys_of_the_peers_heard_last_are_not_derived_again(monkeypatch):
+def test_key_cache_keeps_the_most_recently_heard_peers(monkeypatch):
     here, a, b, c = map(Host, "habc")
     acquainted(here, a, b, c)
     derived = []

@@ -9,7 +9,7 @@ ME, A, B = b"m" * 16, b"a" * 16, b"b" * 16
 ONE, TWO, THREE = b"1" * 16, b"2" * 16, b"3" * 16
 
 
-def test_a_hello_makes_no_candidate_of_this_host_and_replaces_no_known_session():
+def test_hello_cannot_claim_the_local_host_id_or_an_established_session():
     table = Sessions(ME)
     table.set_current(A, ONE)
     table.add_candidate(B, ONE)
@@ -17,7 +17,7 @@ def test_a_hello_makes_no_candidate_of_this_host_and_replaces_no_known_session()
     assert (table.find(source_tags(ONE)), table.find(source_tags(TWO))) == (table.current(A), None)
 
 
-def test_a_session_belongs_to_the_host_that_proves_it_whoever_greeted_with_it():
+def test_session_belongs_to_the_host_that_completes_the_handshake():
     table = Sessions(ME)
     table.add_candidate(B, ONE)
     assert table.set_current(A, ONE)
@@ -25,7 +25,7 @@ def test_a_session_belongs_to_the_host_that_proves_it_whoever_greeted_with_it():
     assert table.find(source_tags(ONE)).host == A
 
 
-def test_a_proof_retires_the_other_candidates_of_that_host_alone():
+def test_completed_handshake_retires_only_that_hosts_half_open_sessions():
     table = Sessions(ME)
     for host, session in ((A, ONE), (A, TWO), (B, THREE)):
         table.add_candidate(host, session)
@@ -36,7 +36,7 @@ def test_a_proof_retires_the_other_candidates_of_that_host_alone():
 
 
 @pytest.mark.parametrize(("kept", "retired"), [(3, [True, True, True]), (1, [True, False, False])])
-def test_all_sessions_of_a_forgotten_host_are_retired_as_far_as_there_is_room(monkeypatch, kept, retired):
+def test_sessions_of_a_forgotten_host_are_retired_up_to_the_limit(monkeypatch, kept, retired):
     monkeypatch.setattr("meshd.core.wire.sessions.RETIRED_SESSIONS", kept)
     table, tags = Sessions(ME), [source_tags(each) for each in (ONE, TWO, THREE)]
     table.set_current(A, ONE)

@@ -71,7 +71,7 @@ def reason(channel: Channel, data: bytes) -> str:
 
 
 # --- what goes in comes out ---------------------------------------------------------------------------------
-def test_both_ends_know_each_other_once_both_have_proved_themselves():
+def test_stream_peer_is_known_only_after_it_authenticates():
     p = pair()
     hello = p.left.outgoing()
     assert len(hello) == GREETING_BYTES
@@ -86,7 +86,7 @@ def test_both_ends_know_each_other_once_both_have_proved_themselves():
     assert (p.right.established, p.right.peer) == (True, p.a.id)
 
 
-def test_what_is_sent_before_the_greetings_leaves_after_them():
+def test_data_queued_before_the_handshake_is_sent_after_it():
     p = pair()
     p.left.send(b"one")
     p.left.send(b"two")
@@ -108,7 +108,7 @@ BLOBS = st.lists(
 
 
 @given(BLOBS, BLOBS, st.randoms(use_true_random=False))
-def test_blobs_come_out_as_they_went_in_however_the_bytes_are_cut(there, back, rng):
+def test_payloads_arrive_intact_under_any_tcp_segmentation(there, back, rng):
     p = shaken()
     for blob in there:
         p.left.send(blob)
@@ -127,7 +127,7 @@ def test_blobs_come_out_as_they_went_in_however_the_bytes_are_cut(there, back, r
         assert sink.closed_cleanly
 
 
-def test_the_greetings_may_come_byte_by_byte():
+def test_stream_handshake_may_arrive_byte_by_byte():
     p = pair()
     for source, sink in ((p.left, p.right), (p.right, p.left)):
         for byte in source.outgoing():
@@ -135,7 +135,7 @@ def test_the_greetings_may_come_byte_by_byte():
     assert p.left.established
 
 
-def test_no_record_is_longer_than_the_bound_and_no_plaintext_shows():
+def test_stream_records_are_size_limited_and_contain_no_plaintext():
     p = shaken()
     p.left.send(BIG)
     data = p.left.outgoing()
@@ -143,7 +143,7 @@ def test_no_record_is_longer_than_the_bound_and_no_plaintext_shows():
     assert BIG[:16] not in data
 
 
-def test_a_blob_above_the_bound_is_not_sent_and_not_taken():
+def test_oversized_payload_is_refused_by_sender_and_receiver():
     p = open_pair()
     with pytest.raises(ValueError):
         p.left.send(BIG + b"x")
@@ -153,7 +153,7 @@ def test_a_blob_above_the_bound_is_not_sent_and_not_taken():
 
 
 # --- the end ------------------------------------------------------------------------------------------------
-def test_an_end_is_clean_only_after_an_end_record_at_every_cut():
+def test_stream_closes_cleanly_only_after_a_complete_end_record():
     p = open_pair()
     p.left.send(b"last words")
     p.left.finish()
@@ -170,7 +170,7 @@ def test_an_end_is_clean_only_after_an_end_record_at_every_cut():
     assert p.left.receive(p.right.outgoing()) == [b"the other direction goes on"]
 
 
-def test_a_record_after_the_end_is_refused():
+def test_data_after_the_end_of_stream_record_is_refused():
     p = open_pair()
     p.left.finish()
     p.right.receive(p.left.outgoing())
@@ -179,13 +179,13 @@ def test_a_record_after_the_end_is_refused():
 
 
 @pytest.mark.parametrize("flag, part", [(3, b""), (255, b"x"), (2, b"x"), (0, b"")])
-def test_a_record_that_says_nothing_sensible_is_refused(flag, part):
+def test_stream_record_with_an_invalid_flag_or_body_is_refused(flag, part):
     p = open_pair()
     p.left._queue(flag, part)
     assert reason(p.right, p.left.outgoing()) == "record-order"
 
 
-def test_an_end_within_a_blob_is_refused():
+def test_end_of_stream_inside_a_payload_is_refused():
     p = open_pair()
     p.left._queue(0, b"half")
     p.left._queue(2, b"")
@@ -193,7 +193,7 @@ def test_an_end_within_a_blob_is_refused():
 
 
 # --- damage -------------------------------------------------------------------------------------------------
-def test_every_bit_flip_in_a_record_is_refused_or_never_completes():
+def test_stream_record_with_any_flipped_bit_is_refused():
     plain = open_pair()
     plain.left.send(b"payload")
     data = plain.left.outgoing()
@@ -217,7 +217,7 @@ def test_every_bit_flip_in_a_record_is_refused_or_never_completes():
 
 
 @pytest.mark.long
-def test_every_bit_flip_in_a_greeting_is_refused():
+def test_stream_handshake_with_any_flipped_bit_is_refused():
     for bit in range(8 * GREETING_BYTES):
         p = pair()
         hello = bytearray(p.left.outgoing())
@@ -233,7 +233,7 @@ def test_every_bit_flip_in_a_greeting_is_refused():
 
 
 @given(st.permutations(range(4)).filter(lambda order: order != [0, 1, 2, 3]))
-def test_records_in_another_order_are_refused(order):
+def test_reordered_stream_records_are_refused(order):
     p = open_pair()
     for n in range(4):
         p.left.send(bytes([n]) * 5)
@@ -241,7 +241,7 @@ def test_records_in_another_order_are_refused(order):
     assert reason(p.right, b"".join(cut[n] for n in order)) == "bad-tag"
 
 
-def test_a_repeated_and_a_missing_record_are_refused():
+def test_duplicated_or_skipped_stream_record_is_refused():
     for pick in ([0, 0], [1], [0, 2]):
         p = open_pair()
         for n in range(3):
@@ -250,20 +250,20 @@ def test_a_repeated_and_a_missing_record_are_refused():
         assert reason(p.right, b"".join(cut[n] for n in pick)) == "bad-tag"
 
 
-def test_a_record_sent_back_to_its_sender_is_refused():
+def test_stream_record_reflected_to_its_sender_is_refused():
     p = open_pair()
     p.left.send(b"echo?")
     assert reason(p.left, p.left.outgoing()) == "bad-tag"
 
 
 @pytest.mark.parametrize("length", [0, 16, STREAM_RECORD_BYTES + 17, 2**31, 2**32 - 1])
-def test_a_length_out_of_bounds_is_refused_before_its_body_comes(length):
+def test_invalid_record_length_is_refused_before_the_body_arrives(length):
     for p in (shaken(), open_pair()):
         assert reason(p.right, length.to_bytes(4, "big")) == "record-length"
 
 
 @given(st.binary(max_size=300), st.booleans(), st.booleans())
-def test_arbitrary_bytes_raise_nothing_but_wire_errors(junk, greeted, to_left):
+def test_random_stream_input_raises_only_wire_errors(junk, greeted, to_left):
     p = shaken() if greeted else pair()
     channel = p.left if to_left else p.right
     with contextlib.suppress(WireError):
@@ -271,7 +271,7 @@ def test_arbitrary_bytes_raise_nothing_but_wire_errors(junk, greeted, to_left):
 
 
 # --- greetings ----------------------------------------------------------------------------------------------
-def test_a_recorded_stream_opens_nothing():
+def test_replayed_stream_is_refused():
     p = pair()
     p.left.send(b"a secret order")
     hello = p.left.outgoing()
@@ -287,7 +287,7 @@ def test_a_recorded_stream_opens_nothing():
     assert reason(again, first) == "bad-tag"
 
 
-def test_a_recorded_answer_is_refused():
+def test_replayed_handshake_reply_is_refused():
     p = shaken()
     q = pair()
     q.right.receive(q.left.outgoing())
@@ -297,7 +297,7 @@ def test_a_recorded_answer_is_refused():
     assert reason(fresh, answer) == "not-asked"
 
 
-def test_an_answer_to_another_asker_is_refused():
+def test_handshake_reply_for_another_initiator_is_refused():
     c = Host("c")
     p = pair()
     p.right.receive(p.left.outgoing())
@@ -305,7 +305,7 @@ def test_an_answer_to_another_asker_is_refused():
     assert reason(other, p.right.outgoing()) == "bad-tag"
 
 
-def test_a_greeting_sent_back_is_refused():
+def test_reflected_stream_handshake_is_refused():
     p = pair()
     hello = p.left.outgoing()
     assert reason(p.left, hello) == "type"
@@ -313,14 +313,14 @@ def test_a_greeting_sent_back_is_refused():
     assert reason(self_to_self, hello) == "own-id"
 
 
-def test_the_expected_host_is_talked_to_and_no_other():
+def test_responder_refuses_a_handshake_addressed_to_another_host():
     b, c = Host("b"), Host("c")
     assert shaken(expect=b.id).left.peer == b.id
     p = pair(expect=c.id)
     assert reason(p.right, p.left.outgoing()) == "wrong-host"
 
 
-def test_an_initiator_does_not_take_a_host_that_it_did_not_ask_for():
+def test_initiator_refuses_a_reply_from_an_unexpected_host():
     """Where the responder lets it pass: the initiator's own check."""
     p = pair(expect=Host("c").id)
     p.right._handshake._host = Host("c").id  # takes the greeting as its own
@@ -331,7 +331,7 @@ def test_an_initiator_does_not_take_a_host_that_it_did_not_ask_for():
     assert p.left.peer is None
 
 
-def test_data_behind_a_greeting_that_is_not_answered_yet_is_refused():
+def test_data_before_handshake_completion_is_refused():
     p = pair()
     assert reason(p.right, p.left.outgoing() + b"\0") == "early-data"
     q = pair()
@@ -339,7 +339,7 @@ def test_data_behind_a_greeting_that_is_not_answered_yet_is_refused():
     assert reason(q.left, q.right.outgoing() + b"\0") == "early-data"
 
 
-def test_nothing_beyond_a_greeting_is_buffered_for_a_stranger():
+def test_unauthenticated_peer_can_buffer_only_one_handshake_message():
     p = pair()
     p.right.receive(bytes(GREETING_BYTES - 1))
     assert reason(p.right, bytes(1)) == "version"
@@ -348,7 +348,7 @@ def test_nothing_beyond_a_greeting_is_buffered_for_a_stranger():
     assert len(q.right._inbound) == 0
 
 
-def test_a_stream_works_while_the_ring_rotates():
+def test_stream_works_during_key_rotation():
     both, swapped = Keyring((KEY, OLD_KEY)), Keyring((OLD_KEY, KEY))
     for ring_a, ring_b in ((both, swapped), (swapped, both), (Keyring((OLD_KEY,)), both)):
         p = shaken(ring_a=ring_a, ring_b=ring_b)
@@ -371,7 +371,7 @@ def test_two_streams_of_the_same_hosts_share_no_key():
     assert p.left.outgoing() != q.left.outgoing()
 
 
-def test_an_expelled_host_gets_no_answer():
+def test_stream_from_an_expelled_host_is_refused():
     p = pair()
     right = Channel.responder(
         p.b.id, p.b.session, RING, p.b.rng.randbytes, lambda host, _: "expelled" * (host == p.a.id)
@@ -379,7 +379,7 @@ def test_an_expelled_host_gets_no_answer():
     assert reason(right, p.left.outgoing()) == "expelled"
 
 
-def test_greetings_and_records_have_the_documented_layout():
+def test_stream_handshake_and_records_have_the_documented_layout():
     p = pair(ring_a=Keyring((KEY, OLD_KEY)))
     a, b, hello = p.a, p.b, p.left.outgoing()
     p.right.receive(hello)

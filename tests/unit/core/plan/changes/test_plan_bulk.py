@@ -28,43 +28,43 @@ def kinds_of_rows(todo):
     return {type(op) for op in todo} & {ops.PutRows, ops.PutFdb, ops.PutNeigh}
 
 
-def test_many_rows_are_one_op_that_comes_after_their_devices_and_ends_with_the_neighbours(bench):
+def test_bulk_write_comes_last_and_orders_fdb_before_neighbour_entries(bench):
     *_, last = bench.change(BLUE)
     assert_settled(bench)
     rows = [getattr(op.key, "where", "neighbour") for op in ops.expand_bulk([last])]
     assert rows == 2 * ["self"] + 3 * ["master"] + 2 * ["neighbour"]
 
 
-def test_fewer_rows_are_an_op_each(bench):
+def test_small_network_writes_fdb_and_neighbour_entries_individually(bench):
     bench.world.release("cache")
     assert kinds_of_rows(bench.change(BLUE)) == {ops.PutFdb, ops.PutNeigh}
 
 
-def test_rows_that_are_there_are_not_written_again(bench):
+def test_existing_kernel_entries_are_not_written_again(bench):
     bench.change(BLUE)
     assert bench.change(BLUE) == []
 
 
-def test_a_comparison_names_each_row(bench):
+def test_full_reconcile_writes_entries_individually(bench):
     bench.compare()
     assert kinds_of_rows(bench.kernel.log[-1]) == {ops.PutFdb, ops.PutNeigh}
 
 
-def test_a_refused_row_is_missing_and_the_others_are_believed_to_be_there(bench):
+def test_only_the_refused_entry_of_a_bulk_write_counts_as_missing(bench):
     row = ops.PutFdb(FdbKey(VXLAN, names.endpoint_mac(id_of("db")), "master"), FdbTarget())
     bench.kernel.refuse[row] = refused(errno.ENOMEM)
     assert kinds_of_rows(bench.change(BLUE)) == {ops.PutRows}
     assert ([*bench.cache.failed], counts(bench), bench.cache.have) == ([row], (1, 0), bench.kernel.state)
 
 
-def test_refused_rows_wait_for_the_next_comparison(bench):
+def test_refused_bulk_entries_are_not_retried_by_an_incremental_update(bench):
     trial = Bench(bench.world)
     bench.kernel.refuse = dict.fromkeys(ops.expand_bulk(trial.change(BLUE)[-1:]), refused(errno.ENOMEM))
     bench.change(BLUE)
     assert bench.change(BLUE) == []
 
 
-def test_a_local_row_that_came_in_bulk_goes_with_its_port(bench):
+def test_bulk_written_fdb_entry_is_removed_with_its_port(bench):
     bench.world.endpoint("app", BLUE, A, "10.1.0.3")
     bench.plug("app")
     bench.change(BLUE)
@@ -74,7 +74,7 @@ def test_a_local_row_that_came_in_bulk_goes_with_its_port(bench):
     assert_settled(bench)
 
 
-def test_the_row_of_a_port_that_is_gone_is_not_written(bench):
+def test_bulk_write_skips_the_fdb_entry_of_a_missing_port(bench):
     want, have = Bench(bench.world), bench.kernel.state
     want.plug("web")
     want.compare()

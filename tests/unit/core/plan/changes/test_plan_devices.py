@@ -33,19 +33,19 @@ TUNNEL = Vxlan(5, ip4("192.0.2.1"), 4789)
         ("vxlan", TUNNEL, replace(TUNNEL, local=bytes(4)), "local is 0.0.0.0, should be 192.0.2.1", False),
     ],
 )  # fmt: skip
-def test_a_field_that_differs_is_named_with_both_values(field, wanted, found, told, anew):
+def test_differing_device_attribute_is_reported_with_both_values(field, wanted, found, told, anew):
     want, have = replace(PLAIN, **{field: wanted}), replace(PLAIN, **{field: found})
     assert differing_fields(want, have) == [field]
     assert describe_differences(want, have) == told
     assert why_recreate(want, have) == (told if anew else "")
 
 
-def test_optional_settings_are_not_compared_where_none_is_wanted():
+def test_unspecified_optional_device_attributes_are_not_compared():
     have = replace(PLAIN, mac=MAC, port=Port(), narrow=True)
     assert describe_differences(replace(PLAIN, mtu=0), have) == ""
 
 
-def test_the_hosts_own_macvlan_is_made_anew_for_another_kind_or_mode():
+def test_host_macvlan_is_recreated_when_its_kind_or_mode_differs():
     want = replace(PLAIN, kind="macvlan", parent="eth0", mode="bridge")
     have = replace(want, kind="ipvlan", mode="l2", mtu=1)
     assert why_recreate(want, have) == "kind is ipvlan, should be macvlan; mode is l2, should be bridge"

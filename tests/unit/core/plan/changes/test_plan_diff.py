@@ -50,7 +50,7 @@ def kinds(todo):
     return [type(op).__name__ for op in todo]
 
 
-def test_everything_is_made_from_the_bottom_up_and_neighbours_answer_last():
+def test_creation_order_is_firewall_devices_addresses_fdb_then_neighbours():
     todo = diff(wanted(), plugged().state, deletions=True)
     assert kinds(todo) == [
         "SetFirewall",  # before the devices that it guards
@@ -68,7 +68,7 @@ def test_everything_is_made_from_the_bottom_up_and_neighbours_answer_last():
     assert [op.key.where for op in todo[4:7]] == ["self", "master", "master"]
 
 
-def test_an_operators_bridge_is_deleted_where_it_was_removed_here_and_never_for_want_of_a_record():
+def test_lan_bridge_is_deleted_only_on_explicit_removal():
     """The host's own addresses may be on it."""
     have = Kernel()
     have.links["br0"] = Link("br0", "bridge", names.lan_bridge_alias("deadbeef", bytes(16)), mtu=1500)
@@ -76,21 +76,21 @@ def test_an_operators_bridge_is_deleted_where_it_was_removed_here_and_never_for_
     assert diff(Kernel(), have, deletions=True, gone=have) == [ops.DelLink("br0")]
 
 
-def test_every_operators_bridge_stays_while_all_stale_devices_beside_them_go():
+def test_stale_device_cleanup_keeps_all_lan_bridges():
     lan = names.lan_bridge_alias("deadbeef", bytes(16))
     marks = {"mo1": "", "br0": lan, "br1": lan, "mo2": ""}
     have = Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
     assert diff(Kernel(), have, deletions=True) == [ops.DelLink("mo1"), ops.DelLink("mo2")]
 
 
-def test_devices_are_made_bridge_first_and_one_that_only_attach_makes_holds_up_no_other():
+def test_bridge_is_created_first_and_container_devices_are_skipped():
     inside = Link("a", "macvlan", "1", 0)
     made = [Link("d", "bridge", "", 0), Link("c", "vxlan", "", 0), Link("b", "macvlan", "", 0, parent="eth0")]
     want = Kernel({link.name: link for link in (Link("e", "veth", "", 0), inside, *made[::-1])})
     assert diff(want, Kernel({"a": inside}), deletions=True) == [*map(ops.PutLink, made)]
 
 
-def test_a_remote_endpoint_is_removed_in_reverse():
+def test_remote_endpoints_neighbour_entry_is_deleted_before_its_fdb_entries():
     full, left = wanted(), blue_on_two_hosts()
     left.release("db")
     todo = diff(desired(left.view()), full, deletions=True)
@@ -98,7 +98,7 @@ def test_a_remote_endpoint_is_removed_in_reverse():
     assert [op.key.where for op in todo[1:3]] == ["master", "self"]
 
 
-def test_additions_come_before_deletions():
+def test_kernel_additions_precede_deletions():
     other = blue_on_two_hosts()
     other.release("db")
     other.endpoint("cache", next(iter(other.networks)), bytes([0xC3]) * 16, "10.1.0.130")
@@ -108,7 +108,7 @@ def test_additions_come_before_deletions():
     )
 
 
-def test_a_device_takes_its_rows_along_so_they_are_not_deleted_one_by_one():
+def test_entries_of_a_deleted_device_are_not_deleted_individually():
     assert kinds(diff(Kernel(), wanted(), deletions=True)) == [
         "DelLink",  # veth
         "DelLink",  # vxlan
@@ -117,7 +117,7 @@ def test_a_device_takes_its_rows_along_so_they_are_not_deleted_one_by_one():
     ]
 
 
-def test_a_port_is_guarded_before_it_is_plugged_in_and_until_it_is_gone():
+def test_firewall_elements_are_added_before_a_port_and_deleted_after_it():
     before, world = wanted(), blue_on_two_hosts()
     new = names.veth(world.endpoint("new", BLUE, A, "10.1.0.3"))
     after = desired(world.view())
@@ -132,11 +132,11 @@ def test_a_port_is_guarded_before_it_is_plugged_in_and_until_it_is_gone():
     assert set(kinds(going)[1:]) == {"DelElement"}
 
 
-def test_nothing_is_deleted_without_permission():
+def test_stale_objects_are_kept_while_deletions_are_disabled():
     assert diff(Kernel(), wanted(), deletions=False) == []
 
 
-def test_without_permission_only_what_is_named_as_gone_goes():
+def test_explicitly_removed_objects_are_deleted_even_with_deletions_disabled():
     full = wanted()
     gone = Kernel(links={VETH: full.links[VETH]})
     assert diff(Kernel(), full, deletions=False, gone=gone) == [ops.DelLink(VETH)]
@@ -151,7 +151,7 @@ def of_an_earlier_version():
     return had
 
 
-def test_rows_that_name_an_earlier_versions_nexthop_get_the_address_and_their_frames_a_way_meanwhile():
+def test_legacy_nexthop_fdb_entry_is_migrated_behind_a_temporary_flood_entry():
     full, had = wanted(), of_an_earlier_version()
     ((key, target),) = [(key, target) for key, target in full.fdb.items() if target.dst]
     meanwhile = FdbKey(VXLAN, BROADCAST, "self", target.dst)
@@ -167,7 +167,7 @@ def test_rows_that_name_an_earlier_versions_nexthop_get_the_address_and_their_fr
     assert diff(full, had, deletions=False) == turned[1:3]
 
 
-def test_all_rows_of_all_hosts_leave_their_nexthops_which_stay_while_any_row_names_one():
+def test_legacy_nexthop_stays_until_all_its_fdb_entries_are_migrated():
     rows = {FdbKey(VXLAN, mac, "self"): FdbTarget(dst=IPS[n // 2]) for n, mac in enumerate(MACS)}
     had = Kernel(fdb=dict.fromkeys(rows, FdbTarget(nhid=7)), nexthops={7: None})
     todo = diff(Kernel(fdb=rows), had, deletions=False)
@@ -179,20 +179,20 @@ def test_all_rows_of_all_hosts_leave_their_nexthops_which_stay_while_any_row_nam
     assert diff(Kernel(), had, deletions=False, gone=gone) == [ops.DelFdb(first)]
 
 
-def test_a_nexthop_that_a_row_left_as_it_is_uses_is_not_deleted():
+def test_nexthop_used_by_a_retained_fdb_entry_is_not_deleted():
     had = of_an_earlier_version()
     kept = Kernel(fdb=had.fdb, links=had.links)
     assert ops.DelNexthop not in map(type, diff(kept, had, deletions=True))
 
 
-def test_a_row_that_leads_to_another_host_is_moved():
+def test_fdb_entry_with_the_wrong_vtep_is_moved():
     full, had = wanted(), wanted()
     ((key, target),) = [(key, target) for key, target in full.fdb.items() if target.dst]
     had.fdb[key] = FdbTarget(dst=bytes([192, 0, 2, 9]))
     assert diff(full, had, deletions=True) == [ops.MoveFdb(key, target)]
 
 
-def test_a_missing_veth_is_not_made_and_its_row_waits_for_it():
+def test_missing_veth_is_not_created_and_gets_no_fdb_entry():
     todo = diff(wanted(), Kernel(), deletions=True)
     assert VETH not in {op.link.name for op in todo if isinstance(op, ops.PutLink)}
     assert VETH not in {op.key.dev for op in todo if isinstance(op, ops.PutFdb)}
@@ -215,12 +215,12 @@ def spoiled(name, **fields):
         (VETH, {"mtu": 9000}),
     ],
 )
-def test_what_the_kernel_can_change_is_changed_in_place(name, fields):
+def test_mutable_device_attribute_is_changed_in_place(name, fields):
     full = wanted()
     assert diff(full, spoiled(name, **fields), deletions=True) == [ops.PutLink(full.links[name])]
 
 
-def test_a_veths_mac_is_nobodys_business():
+def test_veth_mac_address_is_not_reconciled():
     assert diff(wanted(), spoiled(VETH, mac=b"\x02\x00\x00\x00\x00\x09"), deletions=True) == []
 
 
@@ -232,7 +232,7 @@ def test_a_veths_mac_is_nobodys_business():
         (Vxlan(5001, bytes([192, 0, 2, 1]), 8472), "port is 8472, should be 4789"),
     ],
 )
-def test_what_the_kernel_cannot_change_is_made_anew_with_all_that_was_on_it(vxlan, why):
+def test_immutable_vxlan_change_recreates_the_device_and_its_fdb_entries(vxlan, why):
     full = wanted()
     todo = diff(full, spoiled(VXLAN, vxlan=vxlan), deletions=True)
     assert kinds(todo) == ["RemakeLink", "PutFdb", "PutFdb"]
@@ -240,24 +240,24 @@ def test_what_the_kernel_cannot_change_is_made_anew_with_all_that_was_on_it(vxla
     assert todo[0].why == why
 
 
-def test_a_vxlan_devices_own_address_is_changed_in_place_and_costs_no_row():
+def test_vxlan_source_address_changes_in_place_without_fdb_writes():
     full = wanted()
     todo = diff(full, spoiled(VXLAN, vxlan=Vxlan(5001, bytes([192, 0, 2, 9]), 4789)), deletions=True)
     assert todo == [ops.PutLink(full.links[VXLAN])]
 
 
-def test_a_port_that_left_its_bridge_gets_its_bridge_rows_again():
+def test_port_reattached_to_its_bridge_gets_its_fdb_entry_again():
     todo = diff(wanted(), spoiled(VETH, master=None), deletions=True)
     assert kinds(todo) == ["PutLink", "PutFdb"]
 
 
-def test_a_bridge_with_another_mac_gets_its_neighbours_again():
+def test_correcting_a_bridge_mac_rewrites_its_neighbour_entries():
     todo = diff(wanted(), spoiled(BRIDGE, mac=b"\x02\x00\x00\x00\x00\x09"), deletions=True)
     assert kinds(todo) == ["PutLink", "PutNeigh"]
 
 
 @pytest.mark.parametrize("dev", [VXLAN, VETH])
-def test_a_bridges_row_that_is_the_bridges_own_or_a_local_endpoints_is_made_anew_for_a_remote_one(dev):
+def test_local_fdb_entry_is_recreated_when_its_mac_belongs_to_a_remote_endpoint(dev):
     full = wanted()
     (key,) = [key for key in full.fdb if key.where == "master" and key.dev == VXLAN]
     taken = copy.deepcopy(full)
@@ -267,12 +267,12 @@ def test_a_bridges_row_that_is_the_bridges_own_or_a_local_endpoints_is_made_anew
     assert diff(full, taken, deletions=False) == [local, ops.DelFdb(key), ops.PutFdb(key, full.fdb[key])]
 
 
-def test_a_port_that_left_its_bridge_keeps_its_own_rows():
+def test_reattached_vxlan_port_needs_only_its_master_fdb_entries_rewritten():
     _, row = diff(wanted(), spoiled(VXLAN, master=None), deletions=True)
     assert row.key.where == "master"
 
 
-def test_a_bridge_that_is_made_anew_gets_its_ports_and_rows_again_and_takes_stale_ones_along():
+def test_recreated_bridge_regains_its_ports_addresses_and_entries():
     have = spoiled(BRIDGE, kind="vxlan")
     have.addrs[Addr(BRIDGE, IPS[1], 24)] = None
     have.neigh[NeighKey(BRIDGE, IPS[1])] = MACS[1]
@@ -281,26 +281,26 @@ def test_a_bridge_that_is_made_anew_gets_its_ports_and_rows_again_and_takes_stal
     assert kinds(todo) == ["RemakeLink", "PutLink", "PutLink", "PutAddr", "PutFdb", "PutFdb", "PutNeigh"]
 
 
-def test_a_port_whose_bridge_goes_has_only_its_own_rows_to_delete():
+def test_bridge_deletion_leaves_only_self_fdb_entries_to_delete():
     have = wanted()
     gone = Kernel(links={BRIDGE: have.links[BRIDGE]}, fdb=have.fdb)
     (own,) = (key for key in have.fdb if key.where == "self")
     assert diff(Kernel(), have, deletions=False, gone=gone) == [ops.DelFdb(own), ops.DelLink(BRIDGE)]
 
 
-def test_a_device_of_another_kind_in_a_veths_place_is_left_and_gets_no_row():
+def test_wrong_device_type_under_a_veths_name_is_left_untouched():
     have = spoiled(VETH, kind="bridge")
     have.fdb = {key: target for key, target in have.fdb.items() if key.dev != VETH}
     assert diff(wanted(), have, deletions=True) == []
 
 
 @pytest.mark.parametrize(("parent", "todo"), [(None, []), ("eth0", ["PutLink"])])
-def test_a_macvlan_is_adjusted_only_where_it_is_the_hosts_own(parent, todo):
+def test_host_macvlan_is_adjusted_but_a_container_macvlan_is_not(parent, todo):
     want, have = (Kernel({"m": Link("m", "macvlan", "", mtu, parent=parent)}) for mtu in (1400, 1500))
     assert kinds(diff(want, have, deletions=True)) == todo
 
 
-def test_only_the_first_device_with_the_mark_and_kind_of_an_absent_one_is_renamed():
+def test_only_the_first_device_with_matching_alias_and_kind_is_renamed_back():
     def devices(**marks):
         return Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
 
@@ -311,7 +311,7 @@ def test_only_the_first_device_with_the_mark_and_kind_of_an_absent_one_is_rename
     assert "b" in have.links, "what was found is not changed"
 
 
-def test_a_route_comes_after_its_source_address_and_goes_before_it():
+def test_route_is_added_after_its_source_address_and_deleted_before_it():
     want, have = (
         Kernel(addrs={Addr("m", ip, 32): None}, routes={Route("m", IPS[0], ip): None}) for ip in IPS[1:]
     )
@@ -328,19 +328,19 @@ def test_a_route_comes_after_its_source_address_and_goes_before_it():
         ("self", FdbTarget(nhid=7), VXLAN, FdbTarget(dst=bytes(4))),
     ],
 )
-def test_any_other_row_is_neither_made_anew_nor_moved(where, target, dev, there):
+def test_ordinary_fdb_change_needs_only_a_single_write(where, target, dev, there):
     key = FdbKey(VXLAN, MACS[1], where)
     have = Kernel(fdb={FdbKey(dev, MACS[1], "self" if dev == VXLAN else "master"): there})
     assert diff(Kernel(fdb={key: target}), have, deletions=False) == [ops.PutFdb(key, target)]
 
 
-def test_tables_that_are_made_anew_take_stale_elements_along():
+def test_recreated_firewall_tables_need_no_stale_element_deletions():
     want = Kernel(firewall="new", elements={ELEMENTS[1]: b"1", ELEMENTS[0]: b"0"})
     todo = diff(want, Kernel(firewall="old", elements={ELEMENTS[2]: b""}), deletions=True)
     assert todo == [ops.SetFirewall("new", ((ELEMENTS[0], b"0"), (ELEMENTS[1], b"1")))]
 
 
-def test_nexthops_go_once_the_rows_that_name_them_go_or_their_device_does():
+def test_nexthops_are_deleted_with_their_fdb_entries_or_device():
     had = of_an_earlier_version()
     rows = {key: target for key, target in had.fdb.items() if target.nhid}
     for also, count in (({}, 0), ({"fdb": rows}, 2), ({"links": {VXLAN: had.links[VXLAN]}}, 2)):
@@ -414,7 +414,7 @@ def without_missing_veths(want, have):
 
 @settings(max_examples=2 * settings().max_examples)
 @given(kernels(right=True), kernels())
-def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
+def test_applying_the_diff_reaches_the_desired_state_and_deletes_only_if_allowed(want, have):
     reachable = without_missing_veths(want, have)
     fake = FakeKernel(copy.deepcopy(have))
     assert fake.apply(diff(want, have, deletions=True)) == []
@@ -435,7 +435,7 @@ def test_the_ops_reach_the_desired_state_and_delete_only_if_allowed(want, have):
 
 
 # --- for people ------------------------------------------------------------------------------------------------
-def test_equal_kernels_have_nothing_to_say():
+def test_kernel_in_the_desired_state_has_no_findings():
     assert findings(wanted(), Dump(wanted())) == {"missing": [], "stale": [], "foreign": []}
 
 
@@ -443,7 +443,7 @@ def found(have, want=None, refused=None):
     return findings(want or wanted(), Dump(have, [Finding("fdb", "x", "not marked")]), refused)
 
 
-def test_an_operators_bridge_without_a_record_comes_with_the_command_that_takes_it_back():
+def test_unrecorded_lan_bridge_is_reported_with_the_restore_command():
     have = wanted()
     have.links["br0"] = Link("br0", "bridge", names.lan_bridge_alias("deadbeef", bytes(16)), mtu=1500)
     (stale,) = found(have)["stale"]
@@ -451,7 +451,7 @@ def test_an_operators_bridge_without_a_record_comes_with_the_command_that_takes_
     assert stale.why.endswith("to restore it, run: meshctl bridge create br0")
 
 
-def test_a_finding_names_the_row_as_bridge_and_ip_do():
+def test_findings_describe_entries_in_iproute2_syntax():
     have = wanted()
     key, row = next(iter(have.neigh)), next(key for key in have.fdb if key.where == "self")
     del have.neigh[key]
@@ -474,7 +474,7 @@ def test_a_finding_says_which_field_of_a_device_is_wrong():
     assert finding.why == "mtu is 1500, should be 1450"
 
 
-def test_a_vanished_veth_says_why_it_may_be_so():
+def test_missing_veth_is_reported_with_its_likely_cause():
     have = wanted()
     del have.links[VETH]
     (finding,) = found(have)["missing"]
@@ -482,14 +482,14 @@ def test_a_vanished_veth_says_why_it_may_be_so():
     assert "namespace or the device was deleted" in finding.why
 
 
-def test_a_refused_op_is_shown_with_the_kernels_words():
+def test_refused_operation_is_reported_with_the_kernel_error():
     have = wanted()
     del have.links[VXLAN]
     result = found(have, refused={("link", f"dev {VXLAN}"): "the kernel refused: Address already in use"})
     assert result["missing"][0].why == "not in the kernel; the kernel refused: Address already in use"
 
 
-def test_everything_unexplained_is_stale():
+def test_all_objects_outside_the_desired_state_are_reported_as_stale():
     everything = wanted()
     result = findings(Kernel(), Dump(everything))
     assert result["missing"] == []

@@ -53,12 +53,12 @@ def bridges(*names):
         (tables("a"), Kernel(firewall="a", elements={element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
     ],
 )  # fmt: skip
-def test_each_difference_is_told_once_with_its_reason(want, have, missing, stale):
+def test_each_kernel_difference_is_reported_once_with_its_reason(want, have, missing, stale):
     found = findings(want, Dump(have))
     assert [[one.why for one in found[sort]] for sort in ("missing", "stale")] == [missing, stale]
 
 
 @pytest.mark.parametrize(("refusal", "why"), [("busy", f"{STALE}; busy"), (STALE, STALE)])
-def test_a_refusal_is_added_unless_it_says_the_same_whatever_the_tables_are_called(refusal, why):
+def test_kernel_error_is_appended_to_a_finding_unless_it_repeats_the_reason(refusal, why):
     found = findings(Kernel(), Dump(tables("a")), {FIREWALL: refusal}, "meshd-8472")
     assert found["stale"] == [Finding("nft", "tables inet meshd-8472 and bridge meshd-8472", why)]

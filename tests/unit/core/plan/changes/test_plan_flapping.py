@@ -43,17 +43,17 @@ def without(*devices):
     "times, every, going",
     [(4, 1.0, False), (5, 1.0, True), (5, 15.0, True), (100, 15.1, False)],
 )
-def test_so_many_repairs_of_one_object_in_a_minute_are_a_fight(times, every, going):
+def test_five_repairs_in_a_minute_mark_an_object_as_flapping(times, every, going):
     assert bool(fought(times, every).contested) is going
 
 
-def test_a_repair_that_takes_two_ops_is_one():
+def test_repair_with_two_operations_counts_as_one_flap():
     twice = (ops.DelNeigh(ROW), PUT)
     assert fought(FIGHT_REPAIRS_PER_MIN - 1, todo=twice).contested == {}
     assert fought(FIGHT_REPAIRS_PER_MIN, todo=twice).contested.keys() == {NAMED}
 
 
-def test_an_object_fought_over_is_held_for_a_time_and_no_other_is():
+def test_only_the_flapping_objects_repair_is_postponed():
     fights = fought(FIGHT_REPAIRS_PER_MIN)
     now = FIGHT_REPAIRS_PER_MIN - 1.0
     other = ops.PutNeigh(NeighKey("mo11111111", ip4("10.1.0.67")), bytes(6))
@@ -62,7 +62,7 @@ def test_an_object_fought_over_is_held_for_a_time_and_no_other_is():
     assert fights.postponed([PUT, other], WHOLE, now + FIGHT_BACKOFF_S) == {}
 
 
-def test_who_goes_on_is_given_in_to_for_longer_each_time_up_to_a_limit():
+def test_flapping_backoff_doubles_up_to_fifteen_minutes():
     fights, now, waits = fought(FIGHT_REPAIRS_PER_MIN), FIGHT_REPAIRS_PER_MIN - 1.0, []
     for _ in range(1100):
         waits.append(fights.postponed([PUT], WHOLE, now)[PUT])
@@ -71,7 +71,7 @@ def test_who_goes_on_is_given_in_to_for_longer_each_time_up_to_a_limit():
     assert waits == [60, 120, 240, 480] + [900] * 1096
 
 
-def test_a_minute_of_peace_ends_it_and_the_next_one_starts_anew():
+def test_flapping_state_resets_after_a_quiet_minute():
     fights = fought(FIGHT_REPAIRS_PER_MIN)
     over = FIGHT_REPAIRS_PER_MIN + FIGHT_BACKOFF_S + FIGHT_WINDOW_S
     fights.note([], WHOLE, over)
@@ -88,7 +88,7 @@ def test_a_minute_of_peace_ends_it_and_the_next_one_starts_anew():
         (("mo11111111", "mv11111111"), {("link", "dev mo11111111")}),
     ],
 )
-def test_what_went_with_its_device_is_not_fought_over_itself(lost, counted):
+def test_entries_lost_with_their_device_do_not_count_as_flapping(lost, counted):
     found, todo = without(*lost)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
     assert fights.contested.keys() == counted
@@ -107,16 +107,14 @@ def device_repair(kind, device):
     "kind, device, contested",
     [("link", "mo11111111", False), ("address", "mo11111111", False), ("link", "mv11111111", True)],
 )
-def test_an_entrys_repairs_are_forgotten_when_its_own_device_turns_out_to_have_changed(
-    kind, device, contested
-):
+def test_device_repair_resets_the_flap_count_of_its_entries(kind, device, contested):
     fights = fought(FIGHT_REPAIRS_PER_MIN - 1)
     fights.note([device_repair(kind, device)], WHOLE, 10.0)
     fights.note([PUT], WHOLE, 11.0)
     assert (NAMED in fights.contested) is contested
 
 
-def test_our_own_tables_are_put_back_and_the_fight_told_of_however_often_somebody_flushes_them():
+def test_repeatedly_flushed_firewall_is_reported_but_always_restored():
     flushed = msgspec.structs.replace(WHOLE, firewall="", elements={})
     todo = diff(WHOLE, flushed, deletions=True)
     assert [type(op) for op in todo] == [ops.SetFirewall]
@@ -128,7 +126,7 @@ def test_our_own_tables_are_put_back_and_the_fight_told_of_however_often_somebod
     assert fights.contested == {}, "a minute after the last time"
 
 
-def test_what_somebody_takes_out_of_our_sets_or_puts_there_is_put_right_however_often():
+def test_flapping_nftables_set_elements_are_always_repaired():
     lost, foreign = elements.element("bridges", b"mo11111111"), elements.element("bridges", b"eth0")
     found = copy.deepcopy(WHOLE)
     del found.elements[lost]
@@ -140,7 +138,7 @@ def test_what_somebody_takes_out_of_our_sets_or_puts_there_is_put_right_however_
     assert fights.postponed(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
 
 
-def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
+def test_set_elements_flap_independently_of_their_device():
     found, _ = without("mo11111111")
     lost = elements.element("bridges", b"mo11111111")
     del found.elements[lost]
@@ -158,7 +156,7 @@ def test_elements_are_fought_over_by_name_whatever_becomes_of_their_device():
 
 
 @pytest.mark.long
-def test_memory_is_bounded_where_everything_is_flushed():
+def test_flap_detector_memory_stays_bounded_during_mass_flushes():
     todo = [ops.PutNeigh(NeighKey("mo11111111", n.to_bytes(4, "big")), bytes(6)) for n in range(20_000)]
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo)
     assert len(fights._times) == len(fights.contested) == 1024
@@ -166,7 +164,7 @@ def test_memory_is_bounded_where_everything_is_flushed():
     assert fights._times == fights.contested == {}
 
 
-def test_the_object_is_called_as_people_call_it():
+def test_flapping_object_is_identified_by_a_readable_name():
     assert list(fought(FIGHT_REPAIRS_PER_MIN).contested) == [NAMED]
 
 
@@ -181,20 +179,18 @@ BRIDGE, VXLAN = WHOLE.links["mo11111111"], WHOLE.links["mv11111111"]
         ([ops.RemakeLink(BRIDGE, ""), ops.RemakeLink(VXLAN, ""), PUT], 2),
     ],
 )
-def test_a_port_counts_unless_it_only_lost_its_bridge_and_a_device_that_is_there_holds_up_nothing(
-    todo, counted
-):
+def test_port_does_not_count_as_flapping_if_it_only_lost_its_bridge(todo, counted):
     assert [*fought(5, todo=todo).postponed(todo, WHOLE, 5.0)] == todo[:counted]
 
 
-def test_a_port_that_waits_for_its_bridge_still_gets_its_own_rows():
+def test_port_of_a_flapping_bridge_still_gets_its_self_fdb_entries():
     found, todo = without(BRIDGE.name)
     (row,) = (ops.PutFdb(key, target) for key, target in WHOLE.fdb.items() if key.where == "self")
     held = fought(5, todo=todo, found=found).postponed([*todo, row], found, 5.0)
     assert (ops.PutLink(VXLAN) in held, row in held) == (True, False)
 
 
-def test_each_bridge_that_is_fought_over_holds_up_its_own_ports():
+def test_each_flapping_bridge_postpones_the_repair_of_its_ports():
     bridges = [ops.PutLink(msgspec.structs.replace(BRIDGE, name=name)) for name in ("mo1", "mo2")]
     ports = [ops.PutLink(msgspec.structs.replace(VXLAN, name=f"mv{n}", master=f"mo{n}")) for n in (1, 2)]
     fights = fought(5, todo=bridges + ports)

@@ -32,7 +32,7 @@ from tests.plan_world import (
 from tests.unit.core.plan.changes.cachebench import Bench, inspect, running
 
 
-def test_rows_that_the_kernel_holds_as_wanted_are_kept_once():
+def test_desired_and_actual_fdb_entries_share_memory():
     bench = running()
     bench.compare()
     (part,) = bench.cache.desired.parts.values()
@@ -40,7 +40,7 @@ def test_rows_that_the_kernel_holds_as_wanted_are_kept_once():
     assert {*map(id, bench.cache.have.fdb)} == {*map(id, part.kernel.fdb)}
 
 
-def test_a_device_that_has_its_name_back_is_not_stale_but_for_what_is_unwanted_on_it():
+def test_device_renamed_back_is_not_counted_as_stale():
     bench = running()
     bench.kernel.state.neigh[NeighKey(names.bridge(BLUE), ip4("10.1.0.99"))] = bytes([2] * 6)
     bench.kernel.apply([ops.RenameLink(names.bridge(BLUE), "other")])
@@ -48,7 +48,7 @@ def test_a_device_that_has_its_name_back_is_not_stale_but_for_what_is_unwanted_o
     assert bench.cache.counts() == {"missing": 0, "stale": 1}
 
 
-def test_a_remote_endpoint_costs_its_own_rows_and_no_more():
+def test_remote_endpoint_change_touches_only_its_fdb_and_neighbour_entries():
     bench = running()
     id_ = bench.world.endpoint("cache", BLUE, C, "10.1.0.130")
     todo = bench.change(endpoints={BLUE: {id_}})
@@ -68,7 +68,7 @@ def test_a_remote_endpoint_costs_its_own_rows_and_no_more():
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_rows_of_a_host_failed_for_days_go_when_deletions_may_and_come_back_with_it():
+def test_long_failed_hosts_entries_are_deleted_when_allowed_and_restored_on_return():
     bench = running()
     whole = copy.deepcopy(bench.kernel.state)
     bench.world.aged = frozenset({B})
@@ -87,7 +87,7 @@ def test_rows_of_a_host_failed_for_days_go_when_deletions_may_and_come_back_with
 
 
 @pytest.mark.parametrize("device", ["mo11111111", "mv11111111", names.veth(id_of("web"))])
-def test_a_renamed_device_gets_its_name_back_and_keeps_all_that_is_on_it(device):
+def test_renamed_device_is_renamed_back_and_keeps_its_entries(device):
     bench = running()
     bench.kernel.rename(device, "mine0")
     (finding,) = inspect(bench)["missing"]
@@ -98,7 +98,7 @@ def test_a_renamed_device_gets_its_name_back_and_keeps_all_that_is_on_it(device)
     assert bench.cache.local.vanished == {}
 
 
-def test_after_a_restart_the_devices_of_a_network_that_is_not_known_stay_and_are_guarded():
+def test_devices_of_an_unknown_network_stay_firewalled_after_a_restart():
     """The tables are made anew at each start, with what is wanted alone."""
     bench = running()
     del bench.world.networks[BLUE]
@@ -126,7 +126,7 @@ def test_after_a_restart_the_devices_of_a_network_that_is_not_known_stay_and_are
     assert [(sort, one.object) for sort in found for one in found[sort]] == [("missing", "network")]
 
 
-def test_two_devices_renamed_at_once_get_their_own_names():
+def test_two_renamed_devices_both_regain_their_names():
     bench = running()
     bench.kernel.rename("mo11111111", "mine0")
     bench.kernel.rename("mv11111111", "mine1")
@@ -135,7 +135,7 @@ def test_two_devices_renamed_at_once_get_their_own_names():
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_of_a_network_that_is_the_lan_a_remote_endpoint_costs_nothing_and_a_local_one_its_device(driver):
+def test_lan_network_needs_only_the_devices_of_local_endpoints(driver):
     bench = running()
     bench.world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     id_ = bench.world.endpoint("job", RED, A, "10.9.0.2")
@@ -150,7 +150,7 @@ def test_of_a_network_that_is_the_lan_a_remote_endpoint_costs_nothing_and_a_loca
     assert bench.change(endpoints={RED: {id_}}, deletions=False) == [ops.DelLink(name)]
 
 
-def test_a_device_on_the_lan_that_was_renamed_before_it_was_moved_is_not_taken_for_gone():
+def test_renamed_macvlan_device_is_renamed_back_not_treated_as_vanished():
     bench = running()
     bench.world.networks[RED] = Network("red", "macvlan", (Subnet("10.9.0.0/24", "10.9.0.1"),))
     id_ = bench.world.endpoint("job", RED, A, "10.9.0.2")
@@ -164,14 +164,14 @@ def test_a_device_on_the_lan_that_was_renamed_before_it_was_moved_is_not_taken_f
     assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
 
 
-def test_an_endpoint_of_a_network_that_is_not_programmed_here_costs_nothing():
+def test_remote_endpoint_of_a_locally_unused_network_needs_no_kernel_change():
     bench = running()
     bench.world.networks[RED] = OVERLAY
     id_ = bench.world.endpoint("far", RED, B, "10.1.0.5")
     assert bench.change(endpoints={RED: {id_}}) == []
 
 
-def test_a_hosts_new_address_moves_its_rows_and_no_others():
+def test_peer_address_change_updates_only_its_fdb_entry_and_firewall_element():
     bench = running()
     bench.world.hosts[B] = facts(ip4("198.51.100.2"))
     put, moved, deleted = bench.change(BLUE)
@@ -181,7 +181,7 @@ def test_a_hosts_new_address_moves_its_rows_and_no_others():
     assert [put, deleted] == [ops.PutElement(member[0], b""), ops.DelElement(member[1])]
 
 
-def test_the_first_local_endpoint_brings_the_network_up_and_the_last_takes_it_down_at_once():
+def test_network_devices_exist_from_the_first_local_endpoint_to_the_last():
     bench = Bench(blue_on_two_hosts())
     bench.world.release("web")
     bench.compare()
@@ -198,7 +198,7 @@ def test_the_first_local_endpoint_brings_the_network_up_and_the_last_takes_it_do
     assert bench.kernel.state == Kernel()
 
 
-def test_what_only_peers_explained_waits_for_permission():
+def test_removed_remote_endpoints_entries_stay_until_deletions_are_enabled():
     bench = running()
     before = copy.deepcopy(bench.kernel.state)
     bench.world.release("db")
@@ -213,7 +213,7 @@ def test_what_only_peers_explained_waits_for_permission():
     assert not bench.cache.deletions_withheld
 
 
-def test_what_was_to_go_and_is_wanted_again_is_not_stale():
+def test_entries_pending_deletion_stop_being_stale_when_their_endpoint_returns():
     bench = running()
     there = bench.world.endpoints[id_of("db")]
     bench.world.release("db")
@@ -224,7 +224,7 @@ def test_what_was_to_go_and_is_wanted_again_is_not_stale():
     assert bench.cache.counts() == {"missing": 0, "stale": 0}
 
 
-def test_after_a_restart_with_lost_state_nothing_local_is_deleted_either():
+def test_restart_with_lost_state_deletes_no_kernel_objects():
     state = running().kernel.state
     bench = Bench(World(), FakeKernel(state))
     before = copy.deepcopy(state)
@@ -233,7 +233,7 @@ def test_after_a_restart_with_lost_state_nothing_local_is_deleted_either():
     assert bench.kernel.state == before
 
 
-def test_a_restart_with_state_adopts_and_changes_nothing():
+def test_restart_with_intact_state_changes_no_kernel_objects():
     first = running()
     second = Bench(first.world, first.kernel)
     second.kernel.log.clear()
@@ -242,7 +242,7 @@ def test_a_restart_with_state_adopts_and_changes_nothing():
 
 
 @pytest.mark.parametrize("lose", ["network", "own host"])
-def test_a_network_that_cannot_be_worked_out_for_now_is_left_as_it_is(lose):
+def test_network_with_missing_records_keeps_its_kernel_state(lose):
     bench = running()
     before = copy.deepcopy(bench.kernel.state)
     if lose == "network":
@@ -257,7 +257,7 @@ def test_a_network_that_cannot_be_worked_out_for_now_is_left_as_it_is(lose):
     assert bench.cache.counts()["missing"] == 1
 
 
-def test_what_a_stranger_broke_is_a_repair_and_what_we_still_owed_is_none():
+def test_external_damage_counts_as_a_repair_but_a_missed_update_does_not():
     bench = running()
     gone = NeighKey("mo11111111", ip4("10.1.0.66"))
     del bench.kernel.state.neigh[gone]
@@ -266,14 +266,14 @@ def test_what_a_stranger_broke_is_a_repair_and_what_we_still_owed_is_none():
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_a_row_that_a_stranger_added_with_our_mark_is_removed_as_a_repair():
+def test_unexpected_neighbour_entry_with_our_mark_is_deleted():
     bench = running()
     key = NeighKey("mo11111111", ip4("10.1.0.99"))
     bench.kernel.state.neigh[key] = bytes(6)
     assert bench.compare() == [ops.DelNeigh(key)]
 
 
-def test_what_the_kernel_refused_is_kept_shown_and_tried_again_only_by_the_next_comparison():
+def test_refused_operation_is_reported_and_retried_only_by_a_full_reconcile():
     bench = Bench(blue_on_two_hosts())
     bench.plug("web")
     row = NeighKey("mo11111111", ip4("10.1.0.66"))
@@ -292,7 +292,7 @@ def test_what_the_kernel_refused_is_kept_shown_and_tried_again_only_by_the_next_
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_a_vanished_link_is_noticed_with_its_time_and_forgotten_when_it_is_back():
+def test_vanished_veth_is_timestamped_until_it_is_recreated():
     bench = running()
     bench.kernel.state.links.pop(names.veth(id_of("web")))
     bench.compare(now=10.0)
@@ -305,7 +305,7 @@ def test_a_vanished_link_is_noticed_with_its_time_and_forgotten_when_it_is_back(
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_a_link_that_was_recorded_but_not_made_is_refused_once_and_taken_when_made():
+def test_missing_veth_fails_once_and_is_configured_when_it_appears():
     bench = running()
     id_ = bench.world.endpoint("new", BLUE, A, "10.1.0.3")
     bench.change(BLUE)
@@ -317,7 +317,7 @@ def test_a_link_that_was_recorded_but_not_made_is_refused_once_and_taken_when_ma
     assert bench.cache.failed == {}
 
 
-def test_what_was_refused_of_an_endpoint_that_went_is_missing_no_more():
+def test_removing_an_endpoint_clears_its_failed_operations():
     bench = running()
     id_ = bench.world.endpoint("new", BLUE, A, "10.1.0.3")
     bench.change(endpoints={BLUE: {id_}})
@@ -328,7 +328,7 @@ def test_what_was_refused_of_an_endpoint_that_went_is_missing_no_more():
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_an_attach_has_what_was_refused_of_its_network_tried_again_at_once():
+def test_attach_retries_the_failed_operations_of_its_network():
     bench = Bench(blue_on_two_hosts())
     bench.plug("web")
     vxlan = desired(bench.world.view()).links["mv11111111"]
@@ -344,7 +344,7 @@ def test_an_attach_has_what_was_refused_of_its_network_tried_again_at_once():
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_endpoints_without_rows_are_missing_in_what_people_see():
+def test_endpoint_on_an_unknown_host_is_reported_as_missing():
     bench = running()
     del bench.world.hosts[B]
     bench.compare()
@@ -354,7 +354,7 @@ def test_endpoints_without_rows_are_missing_in_what_people_see():
 
 
 @pytest.mark.parametrize("goes", [0, 1])
-def test_when_one_of_two_claimants_goes_the_other_has_the_rows(goes):
+def test_remaining_endpoint_gets_the_entries_when_an_address_conflict_ends(goes):
     bench = running()
     rival = bench.world.endpoint("rival", BLUE, C, "10.1.0.66")
     bench.change(endpoints={BLUE: {rival}})
@@ -367,7 +367,7 @@ def test_when_one_of_two_claimants_goes_the_other_has_the_rows(goes):
     assert bench.kernel.state.neigh == {NeighKey("mo11111111", ip4("10.1.0.66")): left}
 
 
-def test_a_network_that_was_down_once_has_its_peers_rows_protected_again():
+def test_recreated_network_keeps_remote_entries_while_deletions_are_disabled():
     bench = running()
     web = bench.world.endpoints[id_of("web")]
     bench.world.release("web")
@@ -381,7 +381,7 @@ def test_a_network_that_was_down_once_has_its_peers_rows_protected_again():
     assert NeighKey("mo11111111", ip4("10.1.0.66")) in bench.kernel.state.neigh
 
 
-def test_the_hosts_own_endpoint_brings_a_pair_that_is_made_like_any_device_and_goes_with_it():
+def test_host_access_veth_pair_is_created_and_deleted_with_its_endpoint():
     world = blue_on_two_hosts()
     world.networks[BLUE] = msgspec.structs.replace(OVERLAY, host_access=True)
     bench = Bench(world)
@@ -418,7 +418,7 @@ def test_the_hosts_own_endpoint_brings_a_pair_that_is_made_like_any_device_and_g
     assert state == desired(world.view())
 
 
-def test_a_port_published_on_the_loopback_reaches_a_network_by_whatever_device_has_its_route():
+def test_loopback_port_enables_route_localnet_on_bridge_and_host_access_device():
     world = blue_on_two_hosts()
     web = id_of("web")
     world.endpoints[web] = msgspec.structs.replace(world.endpoints[web], published=("127.0.0.1:8080:80/tcp",))
@@ -429,7 +429,7 @@ def test_a_port_published_on_the_loopback_reaches_a_network_by_whatever_device_h
     assert {name for name, link in links.items() if link.localnet} == {far, names.bridge(BLUE)}
 
 
-def test_the_hosts_own_device_leads_to_every_subnet_also_to_one_that_is_added():
+def test_host_access_device_gets_a_route_to_an_added_subnet():
     bench = running()
     own, far = bench.world.endpoint("self", BLUE, A, "10.1.0.9"), names.host(BLUE)
     bench.world.attachments[own] = Attachment("boot", HOST_NETNS, "", far, names.veth(own), far)
@@ -452,7 +452,7 @@ def test_the_hosts_own_device_leads_to_every_subnet_also_to_one_that_is_added():
     assert bench.kernel.state == desired(bench.world.view()), "a device made anew gets all that was on it"
 
 
-def test_a_host_that_comes_with_an_endpoint_of_its_own_is_let_in_by_that_delta_alone():
+def test_new_hosts_first_endpoint_also_adds_the_host_to_the_firewall():
     bench = running()
     host = bytes([0xFF]) * len(B)
     bench.world.hosts[host] = facts(ip4("192.0.2.77"))
@@ -462,7 +462,7 @@ def test_a_host_that_comes_with_an_endpoint_of_its_own_is_let_in_by_that_delta_a
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_elements_that_may_not_go_yet_are_counted_until_they_do():
+def test_stray_set_element_counts_as_stale_until_deletions_are_enabled():
     bench = running()
     stray = elements.element("vnis", b"\0\0\x07")
     bench.kernel.state.elements[stray] = b""
@@ -556,7 +556,7 @@ def compared(kernel):
 
 @settings(max_examples=2 * settings().max_examples)
 @given(st.lists(st.tuples(STEPS, st.booleans()), min_size=5, max_size=40))
-def test_any_changes_in_any_batches_end_where_a_fresh_computation_would(steps):
+def test_random_incremental_updates_match_a_full_recomputation(steps):
     world = World()
     world.networks.update(NETWORKS)
     bench = Bench(world)
@@ -642,14 +642,14 @@ def cost_of_one(size):
     return costs
 
 
-def test_an_endpoint_that_comes_or_goes_costs_the_same_among_ten_and_among_two_thousand():
+def test_remote_endpoint_update_cost_is_independent_of_network_size():
     few, many = cost_of_one(10), cost_of_one(2000)
     assert few == many
     assert [ops_ for ops_, _ in many] == [3, 3]  # two FDB rows, a neighbour
     assert all(sum(visited) < 100 for _, visited in many)
 
 
-def test_a_link_made_anew_under_its_name_before_anybody_looked_gets_all_its_settings():
+def test_veth_recreated_between_updates_is_fully_reconfigured():
     bench = running()
     bench.world.release("web")
     bench.world.endpoint("web", BLUE, A, "10.1.0.2")  # by the same address it is the same endpoint again
@@ -661,7 +661,7 @@ def test_a_link_made_anew_under_its_name_before_anybody_looked_gets_all_its_sett
 
 
 @pytest.mark.parametrize("here", [A, C])
-def test_of_two_that_come_together_and_claim_one_address_only_one_has_rows(here):
+def test_only_one_of_two_new_endpoints_with_the_same_address_is_programmed(here):
     for first, second in (("x", "y"), ("y", "x")):
         bench = running()
         bench.world.endpoint(first, BLUE, here, "10.1.0.9")
@@ -723,13 +723,13 @@ def cost_of_one_here(remotes, locals_):
     return costs
 
 
-def test_a_local_endpoint_costs_the_same_whatever_there_is_here_and_elsewhere():
+def test_local_endpoint_update_cost_is_independent_of_endpoint_count():
     few = cost_of_one_here(10, 10)
     assert few == cost_of_one_here(1500, 10) == cost_of_one_here(10, 300)
     assert all(sum(visited) < 150 for _, visited in few)
 
 
-def test_an_endpoint_costs_the_same_where_thousands_have_no_rows_since_their_host_is_unknown():
+def test_update_cost_is_independent_of_endpoints_on_unknown_hosts():
     visited = []
     for size in (10, 2000):
         bench, unknown = running(), b"?" * 16
@@ -745,7 +745,7 @@ def test_an_endpoint_costs_the_same_where_thousands_have_no_rows_since_their_hos
     assert visited[0] == visited[1] < 10
 
 
-def test_a_narrow_view_suffices_also_where_the_network_has_to_be_worked_out_as_a_whole():
+def test_partial_snapshot_suffices_to_resolve_an_address_conflict():
     bench = running()
     bench.world.endpoint("rival", BLUE, C, "10.1.0.66")  # db's address: who keeps it depends on all
     id_ = id_of("rival")

@@ -61,7 +61,7 @@ def bench():
     return made
 
 
-def test_endpoints_come_and_go_in_batches_and_the_last_take_their_networks_along(bench):
+def test_batched_attaches_and_detaches_reach_the_desired_kernel_state(bench):
     attach(bench, 5, 6)
     assert_settled(bench)
     for numbers in ((2, 3, 66), (4, 5, 6)):
@@ -70,7 +70,7 @@ def test_endpoints_come_and_go_in_batches_and_the_last_take_their_networks_along
         assert_settled(bench)
 
 
-def test_a_comparison_deletes_without_permission_all_that_was_removed_here(bench):
+def test_reconcile_deletes_locally_removed_objects_even_with_deletions_disabled(bench):
     attach(bench, 5)
     bench.world.networks[LAN] = BRIDGE
     bench.compare()
@@ -82,7 +82,7 @@ def test_a_comparison_deletes_without_permission_all_that_was_removed_here(bench
     assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
 
 
-def test_every_port_that_was_found_takes_its_row_along(bench):
+def test_batch_detach_after_a_reconcile_removes_each_ports_fdb_entry(bench):
     bench.compare()
     release(bench, 2, 3)
     bench.change(endpoints=ids(2, 3))
@@ -100,7 +100,7 @@ def test_each_vanished_device_is_missing_until_its_own_endpoint_is_attached_agai
     assert sorted(bench.cache.local.vanished) == every(4)
 
 
-def test_each_refusal_is_shown_and_holds_up_no_other_until_its_endpoint_goes(bench):
+def test_failed_operations_are_all_reported_and_do_not_block_other_endpoints(bench):
     record(bench, A, 5, 6)  # without their devices
     bench.change(endpoints=ids(5, 6))
     assert ["the kernel refused" in one.why for one in inspect(bench)["missing"]] == [True] * 8
@@ -114,7 +114,7 @@ def test_each_refusal_is_shown_and_holds_up_no_other_until_its_endpoint_goes(ben
     assert_settled(bench)
 
 
-def test_all_rows_that_are_fought_over_are_left_alone_and_shown(bench):
+def test_flapping_neighbour_entries_are_reported_and_not_repaired(bench):
     puts = [ops.PutNeigh(*row) for row in bench.kernel.state.neigh.items()]
     for _ in range(5):
         bench.cache.count_repairs(puts, 0.0)
@@ -128,7 +128,7 @@ def test_all_rows_that_are_fought_over_are_left_alone_and_shown(bench):
     assert [kinds.FOUGHT_OVER in one.why for one in inspect(bench)["missing"]] == [True] * 4
 
 
-def test_a_row_that_was_led_elsewhere_is_repaired_in_each_network(bench):
+def test_fdb_entry_moved_to_another_port_is_repaired_in_each_network(bench):
     for network, (id_,) in ids(66).items():
         row = FdbKey(names.vxlan(network), names.endpoint_mac(id_), "master")
         event = {replace(row, dev="eth9"): EntryEvent(bridge=names.bridge(network))}
@@ -138,14 +138,14 @@ def test_a_row_that_was_led_elsewhere_is_repaired_in_each_network(bench):
         )
 
 
-def test_every_endpoint_without_rows_is_counted_and_shown(bench):
+def test_every_unprogrammed_endpoint_is_counted_and_reported(bench):
     del bench.world.hosts[B]
     bench.change(BLUE, RED)
     assert counts(bench) == (4, 0)
     assert [one.what.split()[1] for one in inspect(bench)["missing"]] == ["1.66", "1.67", "2.66", "2.67"]
 
 
-def test_all_that_unknown_networks_have_stays_and_is_not_stale(bench):
+def test_kernel_objects_of_unknown_networks_are_kept_and_not_stale(bench):
     for id_ in every(2):
         bench.world.attachments[id_] = replace(bench.world.attachments[id_], allow=("forwarding",))
     bench.compare()
@@ -153,7 +153,7 @@ def test_all_that_unknown_networks_have_stays_and_is_not_stale(bench):
     assert (bench.change(BLUE, RED), inspect(bench)["stale"]) == ([], [])
 
 
-def test_every_orphan_is_shown_with_its_reason(bench):
+def test_every_endpoint_that_lost_its_parent_interface_is_reported(bench):
     for id_ in every(2):
         bench.world.attachments[id_] = replace(bench.world.attachments[id_], parent="eth7", parent_index=999)
         del bench.kernel.state.links[names.veth(id_)]
@@ -162,7 +162,7 @@ def test_every_orphan_is_shown_with_its_reason(bench):
     ] * 2
 
 
-def test_the_hosts_own_devices_take_their_own_addresses_and_routes_along(bench):
+def test_deleted_host_access_devices_lose_their_cached_addresses_and_routes(bench):
     record(bench, A, 9)
     for id_ in every(9):
         bench.world.attachments[id_] = replace(bench.world.attachments[id_], netns_cookie=HOST_NETNS)
@@ -178,7 +178,7 @@ def test_the_hosts_own_devices_take_their_own_addresses_and_routes_along(bench):
         bench.compare()
 
 
-def test_an_element_stays_while_any_other_network_needs_it(bench):
+def test_set_element_stays_while_another_network_needs_it(bench):
     bench.world.networks[LAN] = replace(OVERLAY, vni=2)
     bench.world.endpoint("twin", LAN, A, "10.1.0.9")
     bench.plug("twin")
@@ -189,7 +189,7 @@ def test_an_element_stays_while_any_other_network_needs_it(bench):
     assert_settled(bench)
 
 
-def test_unrecorded_are_containers_devices_whose_record_was_never_seen(bench):
+def test_only_container_devices_that_never_had_a_record_are_listed_as_unrecorded(bench):
     bench.kernel.plug("mhdeadbeef")
     bench.kernel.state.links["modeadbeef"] = Link("modeadbeef", "bridge", "", 1500)
     release(bench, 2)

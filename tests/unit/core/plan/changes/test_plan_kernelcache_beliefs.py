@@ -89,11 +89,11 @@ def attach_to_lan(bench, name, ip):
         ({MOVED: EntryEvent(gone=True, bridge=BR)}, [], True),
     ],
 )
-def test_an_event_leads_to_a_repair_to_a_comparison_or_to_nothing(rows, repairs, suffice):
+def test_netlink_event_triggers_a_repair_or_full_reconcile_only_when_needed(rows, repairs, suffice):
     assert running().cache.handle_entry_events(rows, 0.0) == (repairs, suffice)
 
 
-def test_a_row_that_was_never_written_is_not_repaired_but_believed_once_it_is_there():
+def test_unwritten_entry_is_cached_when_a_netlink_event_shows_it_exists():
     bench = running()
     bench.kernel.state.neigh, bench.kernel.refuse = {STRAY: MAC}, {PUT: refused(105)}
     bench.compare(deletions=False)
@@ -104,7 +104,7 @@ def test_a_row_that_was_never_written_is_not_repaired_but_believed_once_it_is_th
     assert (bench.cache.have.neigh, counts(bench)[1]) == ({NEIGHBOUR: MAC}, 0)
 
 
-def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_out_of():
+def test_event_repairs_and_reconcile_repairs_share_one_flapping_backoff():
     bench = running()
     for _ in range(4):
         bench.cache.count_repairs([PUT], 0.0)
@@ -123,7 +123,7 @@ def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_o
 # --- the firewall -----------------------------------------------------------------------------
 
 
-def test_the_tables_come_with_the_first_network_and_go_with_the_last():
+def test_firewall_tables_exist_from_the_first_network_to_the_last():
     bench = Bench(World())
     bench.compare()
     bench.world.networks[LAN] = BRIDGE
@@ -137,7 +137,7 @@ def test_the_tables_come_with_the_first_network_and_go_with_the_last():
 
 
 @pytest.mark.parametrize("refusal", [[refused(1)], []], ids=["refused", "never tried"])
-def test_an_attach_brings_missing_tables_with_the_elements_of_all_networks(refusal):
+def test_attach_restores_missing_firewall_tables_for_all_networks(refusal):
     bench = running()
     bench.world.networks[LAN] = BRIDGE
     bench.change(LAN)
@@ -149,7 +149,7 @@ def test_an_attach_brings_missing_tables_with_the_elements_of_all_networks(refus
     assert_settled(bench)
 
 
-def test_a_host_that_comes_and_goes_is_let_in_and_shut_out():
+def test_firewall_member_set_follows_host_joins_and_departures():
     bench, member = running(), element("members4", ip4("192.0.2.7"))
     bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
     assert bench.change() == [ops.PutElement(member, b"")]
@@ -157,7 +157,7 @@ def test_a_host_that_comes_and_goes_is_let_in_and_shut_out():
     assert bench.change() == [ops.DelElement(member)]
 
 
-def test_an_element_that_two_networks_need_stays_when_one_goes():
+def test_set_element_shared_by_two_networks_survives_removing_one():
     bench = running()
     bench.world.networks |= {RED: OVERLAY, LAN: BRIDGE}  # of one VNI, as after a partition
     bench.change(LAN)
@@ -168,7 +168,7 @@ def test_an_element_that_two_networks_need_stays_when_one_goes():
 
 
 # --- comparisons ---------------------------------------------------------------------------------------------------
-def test_nothing_is_a_repair_at_the_start():
+def test_startup_changes_do_not_count_as_repairs():
     bench = Bench(blue_on_two_hosts(), running().kernel)
     bench.kernel.state.neigh[STRAY] = MAC
     assert bench.compare() == []
@@ -176,7 +176,7 @@ def test_nothing_is_a_repair_at_the_start():
 
 
 @pytest.mark.parametrize("harm", ["wrong row", "device gone", "device gone and stray row"])
-def test_a_comparison_believes_the_rows_that_it_found(harm):
+def test_full_reconcile_caches_the_entries_found_in_the_kernel(harm):
     bench = running()
     state = bench.kernel.state
     if harm == "wrong row":
@@ -190,7 +190,7 @@ def test_a_comparison_believes_the_rows_that_it_found(harm):
     assert bench.cache.have == state
 
 
-def test_rows_that_are_not_needed_any_more_are_emptied_and_not_freed_at_once():
+def test_discarded_entry_tables_are_cleared_before_being_freed():
     bench = running()
     view = bench.world.view()
     found, dump, parts = desired(view), Dump(desired(view)), desired_parts(view)
@@ -201,7 +201,7 @@ def test_rows_that_are_not_needed_any_more_are_emptied_and_not_freed_at_once():
     assert tables == [{}] * 4
 
 
-def test_what_may_not_go_yet_is_counted_through_other_changes_until_its_device_goes():
+def test_deferred_deletions_count_as_stale_until_their_device_is_removed():
     bench = running()
     bench.kernel.state.elements[element("vnis", b"\0\0\7")] = b""
     bench.kernel.state.neigh[STRAY] = MAC
@@ -215,7 +215,7 @@ def test_what_may_not_go_yet_is_counted_through_other_changes_until_its_device_g
         assert counts(bench) == (0, stale)
 
 
-def test_a_local_endpoint_goes_without_permission_but_a_later_device_of_its_name_does_not():
+def test_detach_deletes_its_veth_but_not_a_later_device_of_the_same_name():
     bench = running()
     attach(bench)
     bench.world.release("web")
@@ -227,7 +227,7 @@ def test_a_local_endpoint_goes_without_permission_but_a_later_device_of_its_name
     assert bench.compare(deletions=False) == []
 
 
-def test_a_local_endpoints_old_mac_goes_without_permission_and_a_gateways_old_address_does_not():
+def test_disabled_deletions_keep_an_old_gateway_address_but_not_an_old_local_mac():
     bench = running()
     bench.world.endpoints[id_of("web")] = replace(bench.world.endpoints[id_of("web")], mac=b"\2" * 6)
     bench.world.networks[BLUE] = replace(OVERLAY, subnets=(Subnet("10.1.0.0/20", "10.1.0.254"),))
@@ -238,7 +238,7 @@ def test_a_local_endpoints_old_mac_goes_without_permission_and_a_gateways_old_ad
 
 
 # --- devices -------------------------------------------------------------------------------------------------------
-def test_a_refused_change_leaves_a_device_as_it_was_believed_unless_it_was_only_presumed():
+def test_failed_operation_keeps_cached_devices_except_an_unverified_veth():
     bench = running()
     links = dict(bench.cache.have.links)
     todo = [ops.DelLink(VXLAN), ops.PutLink(replace(links[BR], mtu=1)), ops.PutLink(links.pop(VETH))]
@@ -248,7 +248,7 @@ def test_a_refused_change_leaves_a_device_as_it_was_believed_unless_it_was_only_
 
 
 @pytest.mark.parametrize("how", ["renamed", "written beside a refusal"])
-def test_a_port_takes_its_row_along(how):
+def test_deleted_ports_fdb_entry_is_removed_from_the_cache(how):
     bench = running()
     attach(bench)
     if how == "renamed":
@@ -261,7 +261,7 @@ def test_a_port_takes_its_row_along(how):
     assert bench.cache.have == bench.kernel.state
 
 
-def test_an_attach_retries_what_was_refused_of_its_network_alone_and_a_detach_nothing():
+def test_failed_operation_is_retried_only_by_an_attach_to_its_network():
     bench = running()
     bench.kernel.state.neigh, bench.kernel.refuse = {}, {PUT: KernelError("row", errno=105, words="ENOBUFS")}
     bench.world.networks[LAN] = BRIDGE
@@ -275,13 +275,13 @@ def test_an_attach_retries_what_was_refused_of_its_network_alone_and_a_detach_no
     assert PUT in attach(bench)
 
 
-def test_an_endpoint_that_is_told_of_again_costs_no_op():
+def test_unchanged_endpoint_record_causes_no_kernel_operation():
     bench = running()
     attach(bench)
     assert changed(bench, "web", "second", "db") == []
 
 
-def test_only_a_wanted_device_of_a_container_vanishes_and_it_counts_as_missing():
+def test_only_a_recorded_endpoints_deleted_veth_counts_as_vanished():
     bench = running()
     attach(bench)
     bench.world.endpoint("lost", RED, A, "10.9.0.2")
@@ -295,7 +295,7 @@ def test_only_a_wanted_device_of_a_container_vanishes_and_it_counts_as_missing()
     assert bench.kernel.state == desired(bench.world.view())
 
 
-def test_an_endpoint_whose_card_went_is_an_orphan_until_it_is_attached_again():
+def test_endpoint_that_lost_its_parent_interface_is_orphaned_until_reattached():
     bench = Bench(World())
     del bench.kernel.state.links[attach_to_lan(bench, "job", "10.9.0.2")]
     for devices, orphans in (({2: "eth0"}, []), (None, [id_of("job")])):
@@ -307,7 +307,7 @@ def test_an_endpoint_whose_card_went_is_an_orphan_until_it_is_attached_again():
     assert_settled(bench)
 
 
-def test_the_hosts_routes_and_address_on_a_lan_follow_its_endpoints_without_permission():
+def test_host_access_routes_follow_lan_endpoints_even_with_deletions_disabled():
     bench = Bench(World())
     attach_to_lan(bench, "one", "10.9.0.2")
     attach_host(bench, RED, "10.9.0.9")
@@ -324,7 +324,7 @@ def test_the_hosts_routes_and_address_on_a_lan_follow_its_endpoints_without_perm
 
 
 @pytest.mark.parametrize("host", [False, True])
-def test_the_loopback_is_routed_to_a_network_while_it_has_a_published_port(host):
+def test_route_localnet_is_enabled_only_while_a_port_is_published(host):
     bench = running()
     if host:
         attach_host(bench)
@@ -336,7 +336,7 @@ def test_the_loopback_is_routed_to_a_network_while_it_has_a_published_port(host)
 
 
 # --- when one endpoint's rows suffice ------------------------------------------------------------------------------
-def test_a_remote_endpoint_without_rows_here_needs_no_look_at_the_others(monkeypatch):
+def test_irrelevant_remote_endpoint_triggers_no_full_recomputation(monkeypatch):
     bench = Bench(World())
     attach_to_lan(bench, "job", "10.9.0.2")
     bench.world.networks[BLUE] = OVERLAY
@@ -347,7 +347,7 @@ def test_a_remote_endpoint_without_rows_here_needs_no_look_at_the_others(monkeyp
 
 
 @pytest.mark.parametrize(("records", "key"), [("networks", BLUE), ("hosts", A)])
-def test_news_of_an_endpoint_waits_while_its_network_cannot_be_worked_out(records, key):
+def test_endpoint_update_waits_for_missing_network_or_host_records(records, key):
     bench = running()
     record = getattr(bench.world, records).pop(key)
     bench.world.endpoint("new", BLUE, C, "10.1.0.130")
@@ -359,7 +359,7 @@ def test_news_of_an_endpoint_waits_while_its_network_cannot_be_worked_out(record
 
 
 @pytest.mark.parametrize(("name", "network"), [("db", RED), ("web", BLUE)])
-def test_an_endpoint_that_moves_to_another_network_or_host_loses_its_old_rows(name, network):
+def test_endpoint_moved_to_another_network_or_host_loses_its_old_entries(name, network):
     bench = running()
     attach(bench)
     bench.world.endpoint(name, network, C, "10.1.0.130")
@@ -367,7 +367,7 @@ def test_an_endpoint_that_moves_to_another_network_or_host_loses_its_old_rows(na
     assert_settled(bench)
 
 
-def test_of_local_endpoints_that_go_one_by_one_the_last_takes_the_network_down():
+def test_detaching_the_last_local_endpoint_removes_the_network_devices():
     bench = running()
     attach(bench)
     attach_host(bench)
@@ -382,13 +382,13 @@ def test_of_local_endpoints_that_go_one_by_one_the_last_takes_the_network_down()
     assert_settled(bench)
 
 
-def test_a_network_that_is_unknown_for_now_keeps_its_elements_and_is_not_closed():
+def test_temporarily_unknown_network_keeps_its_firewall_elements():
     bench = running()
     del bench.world.networks[BLUE]
     assert bench.change(BLUE) == []
 
 
-def test_an_unknown_network_is_missing_also_where_the_kernel_has_nothing_of_it():
+def test_unknown_network_counts_as_missing_even_without_kernel_objects():
     bench = Bench(blue_on_two_hosts())
     del bench.world.networks[BLUE]
     bench.change(BLUE)
@@ -396,7 +396,7 @@ def test_an_unknown_network_is_missing_also_where_the_kernel_has_nothing_of_it()
 
 
 @pytest.mark.parametrize(("network", "ip"), [(BLUE, "10.1.0.3"), (LAN, "172.20.0.2")])
-def test_the_first_local_endpoint_is_programmed_also_among_news_of_others(network, ip):
+def test_first_local_endpoint_is_programmed_in_a_mixed_update_batch(network, ip):
     bench = Bench(World())
     bench.world.networks |= {BLUE: OVERLAY, LAN: BRIDGE}
     bench.compare()
@@ -406,7 +406,7 @@ def test_the_first_local_endpoint_is_programmed_also_among_news_of_others(networ
     assert_settled(bench)
 
 
-def test_an_endpoint_that_moves_away_has_no_claim_here_any_more():
+def test_endpoint_moved_to_another_host_does_not_keep_the_local_network_up():
     bench = running()
     attach(bench)
     bench.world.endpoint("web", BLUE, bytes(16), "10.1.0.2")  # to a host that is not known yet
@@ -416,7 +416,7 @@ def test_an_endpoint_that_moves_away_has_no_claim_here_any_more():
     assert bench.kernel.state == Kernel()
 
 
-def test_a_member_whose_element_is_there_already_costs_no_op():
+def test_existing_firewall_element_of_a_new_member_is_not_rewritten():
     bench = running()
     bench.kernel.state.elements[element("members4", ip4("192.0.2.7"))] = b""
     bench.compare(deletions=False)

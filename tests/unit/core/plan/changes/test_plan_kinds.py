@@ -30,16 +30,16 @@ IP, SOURCE, MAC = ip4("10.1.0.0"), ip4("10.2.0.1"), b"\2\0\0\0\0\1"
         (ops.DelElement(element("members4", IP)), "nft element inet meshd m_members4 { 10.1.0.0 }", ""),
     ],
 )  # fmt: skip
-def test_an_op_names_its_object_and_its_device(op, text, device):
+def test_kernel_operation_names_its_object_and_device(op, text, device):
     assert (kinds.text(op.named), op.device) == (text, device)
     assert isinstance(op, ops.Delete) == type(op).__name__.startswith("Del")
 
 
-def test_only_tables_have_another_name_in_a_cluster_on_another_port():
+def test_custom_vxlan_port_changes_only_the_displayed_table_names():
     assert kinds.text(kinds.FIREWALL, "meshd-8472") == "nft tables inet meshd-8472 and bridge meshd-8472"
     assert kinds.text(("link", "dev meshd0"), "meshd-8472") == "link dev meshd0"
 
 
-def test_a_whole_firewall_is_shown_by_its_size():
+def test_firewall_operation_is_printed_as_a_size_summary():
     op = ops.SetFirewall("table", ((element("members4", IP), b""),))
     assert repr(op) == "SetFirewall(5 characters, 1 elements)"

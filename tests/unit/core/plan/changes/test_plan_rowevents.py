@@ -27,7 +27,7 @@ def parts():
     return desired_parts(blue_on_two_hosts().view()).values()
 
 
-def test_what_is_wanted_is_found_by_its_key(parts):
+def test_desired_fdb_or_neighbour_entry_is_found_by_key(parts):
     assert desired_put_op(parts, NEIGHBOUR) == ops.PutNeigh(NEIGHBOUR, REMOTE)
     assert desired_put_op(parts, FAR) == ops.PutFdb(FAR, FdbTarget())
     assert desired_put_op(parts, NEAR) == ops.PutFdb(NEAR, FdbTarget(local=True))
@@ -50,11 +50,11 @@ def test_what_is_wanted_is_found_by_its_key(parts):
         (NEIGHBOUR, "", None),
     ],
 )
-def test_a_mac_that_leads_to_another_port_of_its_bridge_has_lost_the_row_that_it_had(parts, key, bridge, row):
+def test_mac_seen_on_another_bridge_port_identifies_the_displaced_fdb_entry(parts, key, bridge, row):
     assert displaced_entry(parts, key, bridge) == row
 
 
-def test_an_altered_row_of_a_bridge_is_made_anew():
+def test_altered_remote_bridge_fdb_entry_is_deleted_and_recreated():
     put = ops.PutFdb(FAR, FdbTarget())
     assert repair_ops(put, EntryEvent()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
     assert repair_ops(put, EntryEvent(gone=True)) == [put]
@@ -66,7 +66,7 @@ def test_an_altered_row_of_a_bridge_is_made_anew():
         assert repair_ops(other, EntryEvent()) == [other]
 
 
-def test_ops_say_what_the_row_becomes():
+def test_entry_operations_carry_the_key_and_new_value():
     assert ops.PutNeigh(NEIGHBOUR, REMOTE).value == REMOTE
     assert ops.PutFdb(FAR, FdbTarget()).value == FdbTarget()
     assert (delete_op(FAR), delete_op(NEIGHBOUR)) == (ops.DelFdb(FAR), ops.DelNeigh(NEIGHBOUR))

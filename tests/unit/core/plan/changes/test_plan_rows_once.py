@@ -16,7 +16,7 @@ BRIDGE, VXLAN, VETH = names.bridge(BLUE), names.vxlan(BLUE), names.veth(id_of("w
 STRANGER = bytes.fromhex("020000000099")
 
 
-def test_the_rows_of_a_dump_are_let_go_also_where_a_device_needs_repair():
+def test_dumped_entries_are_freed_even_when_a_device_needs_repair():
     found, cache = desired(VIEW), KernelCache()
     found.links[BRIDGE] = msgspec.structs.replace(found.links[BRIDGE], mtu=1300)
     was, read = copy.deepcopy(found), (found.fdb, found.neigh)
@@ -48,7 +48,7 @@ def mislead_a_neighbour(kernel):
     "changes",
     [[lose_a_port], [lose_a_port, add_a_row], [mislead_a_row], [add_a_neighbour], [mislead_a_neighbour]],
 )
-def test_rows_that_differ_stay_as_they_were_read_also_once_they_are_fought_over(changes):
+def test_cache_keeps_differing_entries_as_dumped_even_while_flapping(changes):
     cache, there = KernelCache(), desired(VIEW)
     for change in changes:
         change(there)

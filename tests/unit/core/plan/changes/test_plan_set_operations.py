@@ -33,7 +33,7 @@ def networks(*numbers, bridge="mo", port="mv", **more):
     return kernel
 
 
-def test_joining_and_subtracting_leave_the_firewalls_text():
+def test_state_union_and_subtraction_leave_the_firewall_rules_unchanged():
     kernel = networks(1, firewall="a")
     set_operations.join(kernel, networks(2, firewall="b", nexthops={7: None}))
     assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
@@ -42,19 +42,19 @@ def test_joining_and_subtracting_leave_the_firewalls_text():
 
 
 @pytest.mark.parametrize(("text", "within", "outside"), [("b", "a", ""), ("", "", "a")])
-def test_a_kernel_is_divided_by_the_keys_of_another_and_keeps_its_values(text, within, outside):
+def test_state_intersection_and_difference_compare_keys_and_keep_values(text, within, outside):
     kernel, other = networks(1, 2, firewall="a"), networks(2, 3, firewall=text)
     other.neigh = dict.fromkeys(other.neigh, bytes(6))
     assert set_operations.intersection(kernel, other) == networks(2, firewall=within)
     assert set_operations.difference(kernel, other) == networks(1, firewall=outside)
 
 
-def test_the_tables_count_as_one_object():
+def test_firewall_tables_count_as_one_kernel_object():
     some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
     assert [*map(set_operations.size, some)] == [8, 10]
 
 
-def test_a_networks_share_is_found_by_the_marks_of_its_devices():
+def test_kernel_objects_of_a_network_are_selected_by_device_alias():
     assert set_operations.of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
     assert set_operations.of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
 
@@ -72,12 +72,12 @@ def test_a_networks_share_is_found_by_the_marks_of_its_devices():
         (Kernel(), ops.PutAddr(Addr("mo1", IP, 24)), Kernel(addrs=networks(1).addrs)),
     ],
 )
-def test_an_op_does_to_the_value_what_it_does_to_the_real_kernel(before, op, after):
+def test_operation_changes_the_cached_state_as_it_would_the_kernel(before, op, after):
     set_operations.apply_op(before, op)
     assert before == after
 
 
-def test_a_bridge_takes_its_rows_of_its_ports_along_and_leaves_them_their_own():
+def test_deleting_a_bridge_removes_master_but_not_self_fdb_entries():
     kernel = networks(1, 2)
     left = networks(
         2,
@@ -89,7 +89,7 @@ def test_a_bridge_takes_its_rows_of_its_ports_along_and_leaves_them_their_own():
     assert kernel == left
 
 
-def test_letting_go_empties_the_rows_alone():
+def test_gradual_clearing_empties_only_fdb_and_neighbour_entries():
     kernel = networks(1, 2)
     set_operations.clear_gradually(kernel)
     assert kernel == replace(networks(1, 2), fdb={}, neigh={})

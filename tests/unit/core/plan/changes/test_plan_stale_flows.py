@@ -52,24 +52,24 @@ def connection(dst, answered_from, *, protocol=UDP, dport=53, from_port=5353, sr
         (connection("2001:db8::1", ip("2001:db8::1"), from_port=53), False),
     ],
 )
-def test_what_comes_to_a_published_port_of_the_host_leads_where_it_is_published(tracked, stale):
+def test_flow_to_a_published_port_is_stale_if_it_has_another_target(tracked, stale):
     assert is_stale(tracked, NOW, HOST) is stale
 
 
-def test_published_on_one_address_it_is_that_address_s():
+def test_port_published_on_one_address_affects_only_flows_to_that_address():
     now = FlowChanges((Published(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
     assert is_stale(connection("192.0.2.1", OLD), now, set())
     assert not is_stale(connection("127.0.0.1", OLD), now, HOST)
 
 
-def test_an_address_that_is_given_up_is_on_neither_side():
+def test_flows_from_or_to_a_released_address_are_stale():
     gone = FlowChanges(released_ips=frozenset({OLD}))
     assert is_stale(connection("192.0.2.1", OLD), gone, HOST)
     assert is_stale(connection("203.0.113.7", ip("203.0.113.7"), src=OLD), gone, HOST)
     assert not is_stale(connection("192.0.2.1", WEB), gone, HOST)
 
 
-def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew():
+def test_flow_that_missed_masquerading_during_a_firewall_flush_is_stale():
     internal = ip("10.7.0.2")
     changed = after_table_recreation(
         {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD, internal)}, SUBNETS
@@ -94,7 +94,7 @@ def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew
     assert began(WEB, cluster_ip, WEB, reply_src=there)
 
 
-def test_publishing_a_port_moves_connection_attempts_but_cuts_no_connection():
+def test_publishing_a_port_resets_connection_attempts_but_not_established_connections():
     attempt = connection("192.0.2.1", OLD, protocol=TCP, dport=80)
     assert is_stale(attempt, NOW, HOST)
     assert not is_stale(attempt._replace(replied=True), NOW, HOST)
@@ -114,7 +114,7 @@ def test_a_published_port_does_not_claim_queries_to_the_name_server_or_flows_to_
     assert not is_stale(connection("::1", ip("::1")), now, {ip("::1")})
 
 
-def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
+def test_routed_address_keeps_its_flows_when_firewall_tables_are_recreated():
     whole = {
         elements.element("targets4", b"mhaaaaaaaa", WEB): b"",
         elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
@@ -123,7 +123,7 @@ def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
     assert after_table_recreation(whole, ()) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
 
 
-def test_elements_say_what_is_in_doubt():
+def test_set_element_changes_determine_which_flows_to_check():
     leads = elements.data("everywhere4", WEB, port(5353))
     everywhere = elements.element("everywhere4", bytes((UDP,)), port(53))
     named = elements.element("publish6", ip("::2"), bytes((TCP,)), port(80))
@@ -146,7 +146,7 @@ def test_elements_say_what_is_in_doubt():
     assert after_element_changes({}, []) == FlowChanges()
 
 
-def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint():
+def test_virtual_ip_flows_expire_with_the_network_not_with_an_endpoint():
     """Whoever had it may be another one."""
     vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
     gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
@@ -159,14 +159,14 @@ def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint
     assert after_element_changes({}, gone, ()) == FlowChanges(released_ips=frozenset(vips))
 
 
-def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():
+def test_removing_the_host_access_port_expires_its_flows():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
     assert after_element_changes({}, own_port_elements("mh11111111", mine)) == FlowChanges(
         released_ips=frozenset(mine.ips)
     )
 
 
-def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_in_doubt():
+def test_recreated_tables_recheck_published_and_masqueraded_flows_of_both_families():
     web, routed = ip("fd00::2"), ip("fd00::3")
     whole = {
         elements.element("everywhere6", bytes((UDP,)), port(53)): elements.data("everywhere6", web, port(54)),
@@ -180,7 +180,7 @@ def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_
     assert after_table_recreation(whole, ()) == FlowChanges(ports, unmasqueraded_ips={web})
 
 
-def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():
+def test_ipv6_address_starting_with_byte_127_is_not_loopback():
     assert not is_stale(
         connection("7f00::1", OLD), FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
     )
