@@ -13,6 +13,25 @@ from tests.reference.markdown import code, document, table
 COMMON_OPTIONS = {"--help", "--output", "--json"}
 """Every command takes these, so only the first section lists them."""
 
+SHARED_MIN = 4
+"""A command that has this many options in common with an earlier one refers to that command for them."""
+
+LIST_OPTIONS = """
+## List options
+
+Commands that print a list take these options:
+
+| Option | Description |
+| --- | --- |
+| `-q, --quiet` | Print only the column that identifies each entry. |
+| `--filter COLUMN=VALUE` | Show only entries whose COLUMN equals VALUE. Names and ids also match in part. In a list with labels, use label=KEY or label=KEY=VALUE. Repeatable. |
+| `--format TEMPLATE` | Docker-style output template: '{{.NAME}}', 'table ...' or json. |
+| `--sort COLUMN` | Sort by this column. Prefix it with - for descending order. |
+"""
+
+Options = dict[str, str]
+"""The help text of each option, by its flags."""
+
 
 def page() -> str:
     root = click.Context(main.cli, info_name="meshctl", **main.cli.context_settings)
@@ -26,13 +45,15 @@ def page() -> str:
     return document(
         "Command reference",
         "the help texts in cli/meshctl",
-        "`meshctl COMMAND --help` prints the same text as this page.",
+        "`meshctl COMMAND --help` prints the same information as this page.",
         *index,
-        *_sections(root),
+        LIST_OPTIONS,
+        *_sections(root, {}),
     )
 
 
-def _sections(ctx: click.Context) -> Iterator[str]:
+def _sections(ctx: click.Context, tables: dict[str, Options]) -> Iterator[str]:
+    """Describe a command and its subcommands. ``tables`` collects the option tables, by command."""
     command = ctx.command
     yield f"## {ctx.command_path}"
     yield "    " + " ".join([ctx.command_path, *command.collect_usage_pieces(ctx)])
@@ -42,12 +63,38 @@ def _sections(ctx: click.Context) -> Iterator[str]:
         for param in command.get_params(ctx)
         if isinstance(param, click.Option) and (ctx.parent is None or not COMMON_OPTIONS & {*param.opts})
     ]
-    yield table(("Option", "Description"), [(code(flags), text) for flags, text in filter(None, records)])
+    options = dict(filter(None, records))
+    references = [_extract_list_options(options), _extract_shared_options(options, tables)]
+    tables[ctx.command_path] = options
+    yield table(("Option", "Description"), [(code(flags), text) for flags, text in options.items()])
+    yield from references
     if isinstance(command, click.Group):
         for name in command.list_commands(ctx):
             inner = command.get_command(ctx, name)
             if not inner.hidden:
-                yield from _sections(click.Context(inner, parent=ctx, info_name=name))
+                yield from _sections(click.Context(inner, parent=ctx, info_name=name), tables)
+
+
+def _extract_list_options(options: Options) -> str:
+    """Remove the options that all lists have, and return the sentence that replaces them."""
+    if "--sort COLUMN" not in options:
+        return ""
+    del options["--sort COLUMN"], options["--filter COLUMN=VALUE"]
+    (quiet,) = re.findall(r"the (.+) column", options.pop("-q, --quiet"))
+    (columns,) = re.findall(r"Columns: .+", options.pop("--format TEMPLATE"))
+    return f"Takes the [list options](#list-options); `-q` prints {quiet}. {columns}"
+
+
+def _extract_shared_options(options: Options, tables: dict[str, Options]) -> str:
+    """Remove the options that an earlier command's table has too, and return the sentence that replaces them."""
+    for path, earlier in tables.items():
+        shared = [flags for flags, text in options.items() if earlier.get(flags) == text]
+        if len(shared) >= SHARED_MIN:
+            for flags in shared:
+                del options[flags]
+            names = re.findall(r"--[\w-]+", " ".join(shared))
+            return f"Takes these options of [`{path}`](#{path.replace(' ', '-')}): {code(*names)}."
+    return ""
 
 
 def _paragraph(text: str) -> str:
