@@ -9,9 +9,9 @@ from itertools import product
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import names
-from meshd.core.plan.host import refusals, verdicts
-from meshd.core.plan.host.verdicts import TCP_FLAGS, Packet
-from meshd.system.kernel.firewall import foreign
+from meshd.core.plan.host.traffic import RequiredTraffic
+from meshd.core.plan.host.verdicts import TCP_FLAGS
+from meshd.system.kernel.firewall import checker, foreign
 from meshd.system.kernel.host import brnetfilter
 
 STATEFUL = AlarmKind("acceleration-firewall", check="acceleration")
@@ -45,32 +45,40 @@ def examine(firewalls: foreign.Firewalls, bridges: Mapping[str, Sequence[bytes]]
     return STATEFUL(summary, f"{exempt} and restrict them with `meshctl policy`, or turn acceleration off")
 
 
-def _conflicts(firewalls: foreign.Firewalls, replies: Sequence[Packet]) -> Iterator[str]:
+def _conflicts(firewalls: foreign.Firewalls, replies: Sequence[RequiredTraffic]) -> Iterator[str]:
     for hooks, state, flag, consequence in _SEGMENTS:
-        for table, bases in (each for hook in hooks for each in firewalls.on(hook).items()):
-            for base, reply in product(bases, replies):
-                if base["family"] != "inet" and f"{base['family']} saddr" not in reply:
-                    continue
-                segment = {**reply, "ct state": state, "tcp flags": TCP_FLAGS["ack"] | TCP_FLAGS[flag]}
-                refusal = refusals.certain_refusal(table.rules, base, segment)
-                if refusal and verdicts.judge(table.rules, base, reply).accepted:
-                    rule = refusal.rule
-                    chain = f"{base['family']} {base['table']} {rule['chain'] if rule else base['name']}"
-                    what = f"the rule with handle {rule['handle']} in" if rule else "the policy of"
-                    yield f"{what} chain {chain} drops {consequence}"
+        flags = {"tcp flags": TCP_FLAGS["ack"] | TCP_FLAGS[flag]}
+        segments = [
+            reply._replace(hook=hook, state=state, other_fields=flags)
+            for hook, reply in product(hooks, replies)
+        ]
+        for blocker in checker.find(firewalls, segments):
+            if _blocks_without_acceleration(blocker):
+                continue
+            if rule := blocker.rule:
+                chain = f"{blocker.chain.family} {blocker.chain.table} {rule['chain']}"
+                yield f"the rule with handle {rule['handle']} in chain {chain} drops {consequence}"
+            else:
+                yield f"the policy of chain {blocker.chain} drops {consequence}"
 
 
-def _reply(bridge: str, ip: bytes) -> Packet:
-    """Describe a server's segment within one network, as a chain sees it without acceleration."""
+def _blocks_without_acceleration(blocker: checker.Blocker) -> bool:
+    ordinary = blocker.traffic._replace(
+        state="established", other_fields={"tcp flags": TCP_FLAGS["ack"]}, skip_undecidable=True
+    )
+    return checker.check_chain(blocker.table, blocker.base, ordinary) is not None
+
+
+def _reply(bridge: str, ip: bytes) -> RequiredTraffic:
+    """Describe a server's segment within one network."""
     address = ip_address(ip)
-    sender = foreign.Sender(bridge, "ip" if address.version == 4 else "ip6", str(address))
-    return {
-        **sender.packet(oifname=bridge, l4proto="tcp"),
-        f"{sender.family} daddr": sender.address,
-        "ip protocol" if address.version == 4 else "ip6 nexthdr": "tcp",
-        "ct state": "established",
-        "ct status": "",
-        "tcp flags": TCP_FLAGS["ack"],
-        "tcp dport": _CLIENT_PORT,
-        "th dport": _CLIENT_PORT,
-    }
+    return RequiredTraffic(
+        "forward",
+        address.version,
+        "tcp",
+        _CLIENT_PORT,
+        in_devices=[bridge],
+        out_devices=[bridge],
+        source=str(address),
+        destination=str(address),
+    )

@@ -2,20 +2,18 @@
 
 from collections.abc import Iterator, Sequence
 
-from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import names
-from meshd.core.plan.host import refusals, remedies
-from meshd.core.plan.host.verdicts import Packet
+from meshd.core.plan.host import remedies
+from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.objects import Chain
 from meshd.system.agent.cluster import Cluster
-from meshd.system.kernel.firewall import foreign, legacy
+from meshd.system.kernel.firewall import checker, foreign, legacy
 
 BLOCKED = AlarmKind("relay-blocked", check="other firewalls", fatal=True)
 
 # The commands match all of meshd's WireGuard devices, because a device's name changes with the host's id.
-_DEVICES = f"{names.TUNNEL}+"
-_ACCEPT = ("FORWARD", "-i", _DEVICES, "-o", _DEVICES, "-j", "ACCEPT")
+_ALLOW = remedies.Allow(in_device=f"{names.TUNNEL}*", out_device=f"{names.TUNNEL}*")
 
 
 class RelayFirewall:
@@ -53,38 +51,14 @@ async def examine(cluster: Cluster) -> Alarm | None:
 
 def blockers(firewalls: foreign.Firewalls, device: str, ports: Sequence[int]) -> Iterator[tuple[str, str]]:
     """Yield the name of each firewall that drops relayed packets, and the command that opens it. Blocks."""
-    packets = [_relayed(device, port) for port in ports]
-    for table, bases in firewalls.on("forward").items():
-        for base in (each for each in bases if each["family"] in ("inet", "ip6")):
-            if any(refusals.certain_refusal(table.rules, base, packet) for packet in packets):
-                yield _opening(foreign.chain_of(base), table.names)
+    required = [
+        RequiredTraffic("forward", 6, "udp", port, in_devices=[device], out_devices=[device])
+        for port in ports
+    ]
+    for blocker in checker.find(firewalls, required):
+        remedy = blocker.remedy(_ALLOW)
+        firewall = f"the nftables {remedy.firewall}" if remedy.program == "nft" else remedy.program
+        yield firewall, remedy.command
     if legacy.drops_ipv6_within(device):
-        yield "ip6tables-legacy", shell.command("ip6tables-legacy", "-I", *_ACCEPT)
-
-
-def _relayed(device: str, port: int) -> Packet:
-    """Describe a relayed packet as a forward chain sees it."""
-    return {
-        "meta nfproto": "ipv6",
-        "meta l4proto": "udp",
-        "ip6 nexthdr": "udp",
-        "meta iifname": device,
-        "meta oifname": device,
-        "ct state": "new",
-        "ct status": "",
-        "udp dport": port,
-        "th dport": port,
-    }
-
-
-def _opening(chain: Chain, neighbours: Sequence[str]) -> tuple[str, str]:
-    """Name the firewall that manages a chain, and the command that makes it accept relayed packets."""
-    if chain.table == remedies.FIREWALLD:
-        trust = f"--zone=trusted --add-interface={_DEVICES}"
-        return remedies.FIREWALLD, f"firewall-cmd --permanent {trust} && firewall-cmd {trust}"
-    if remedies.is_ufw(neighbours):
-        return "ufw", f"ufw route prepend allow in on {_DEVICES} out on {_DEVICES}"
-    if (chain.family, chain.table, chain.chain) == ("ip6", "filter", "FORWARD"):
-        return "ip6tables", shell.command("ip6tables", "-I", *_ACCEPT)
-    accept = f'insert rule {chain} iifname "{names.TUNNEL}*" oifname "{names.TUNNEL}*" accept'
-    return f"the nftables chain {chain}", shell.command("nft", accept)
+        chain = Chain("ip6tables-legacy", legacy.TABLE, "FORWARD")
+        yield chain.family, remedies.insert_legacy_rule(chain, _ALLOW)

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.core.plan.host import remedies
-from meshd.system.kernel.firewall import legacy
+from meshd.system.kernel.firewall import blockers, foreign, legacy
+from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.scripted import raising
 
 V4, V6 = "iptables-legacy", "ip6tables-legacy"
@@ -71,7 +72,8 @@ def test_an_input_chain_that_drops_what_our_bridges_bring_is_named_by_its_comman
     elsewhere = "192.0.2.0/24" if command == V4 else "2001:db8::/32"
     load(netns, command, f":INPUT DROP; -A INPUT -i mo+ -d {elsewhere} -j ACCEPT")
     assert netns.call(legacy.closed_input) == [command]
-    netns.run("sh", "-c", remedies.iptables_accept_queries(command))
+    (error,) = netns.call(lambda: blockers.of_queries(foreign.Firewalls(OwnEvents(), None), {})).values()
+    netns.run("sh", "-c", error.remedy)
     assert netns.call(legacy.closed_input) == []
     load(netns, command, ":INPUT DROP; -A INPUT -i mo+ -j ACCEPT")
     assert netns.call(legacy.closed_input) == []

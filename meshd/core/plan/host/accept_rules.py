@@ -124,7 +124,7 @@ def is_meshd_rule(rule: Rule) -> bool:
 def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
     """Return whether the operator's own rules accept the packets from meshd's bridges."""
     packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
-    return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet).accepted
+    return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet, skip_undecidable=True).accepted
 
 
 def _additions_at(

@@ -1,7 +1,8 @@
 """The commands that let containers through a firewall that meshd cannot or may not change."""
 
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from meshd import shell
 from meshd.core.plan.host.verdicts import Rule
@@ -10,8 +11,7 @@ from meshd.core.plan.objects import Chain
 
 FIREWALLD = "firewalld"  # the name of firewalld's nftables table
 RELOAD_FIREWALLD = "firewall-cmd --reload"
-TRUST_BRIDGES = f"firewall-cmd --permanent --zone=trusted --add-interface={BRIDGE}+"
-FIREWALLD_TO_BRIDGES = " && ".join(
+_HOST_TO_TRUSTED = " && ".join(
     f"firewall-cmd --permanent {options}"
     for options in (
         "--new-policy=meshd",
@@ -26,22 +26,78 @@ SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 """The name server's address by nft family."""
 
 
+class Allow(NamedTuple):
+    """An accept rule to suggest, independent of any firewall's syntax. An empty field matches any packet."""
+
+    in_device: str = ""  # a final "*" matches any suffix
+    out_device: str = ""
+    destination: str = ""
+    protocol: str = ""
+    ports: range | tuple[int, ...] = ()  # the destination ports
+    # Only ``insert_rule`` supports the next two, because ufw and firewalld have no such options.
+    dnat: bool = False  # match only connections whose destination was translated
+    mark: int = 0  # match only packets with this bit in their mark
+    prepend: bool = True  # for ufw: put the rule before the operator's rules
+    name_table: bool = False  # for iptables: pass -t, so that it also serves the tables raw and mangle
+
+
+class Remedy(NamedTuple):
+    """The commands that open one firewall."""
+
+    program: str  # firewalld, ufw, iptables, ip6tables or nft
+    firewall: str  # the name by which the operator knows the firewall
+    commands: list[str]
+
+    @property
+    def command(self) -> str:
+        """All commands in one line."""
+        return " && ".join(self.commands)
+
+
+def for_chain(chain: Chain, table_chains: Iterable[str], hook: str, allow: Allow) -> Remedy:
+    """Choose the program that manages a base chain, and return its commands for an accept rule.
+
+    ``table_chains`` names all chains of the same table, which reveal whether ufw manages it.
+    """
+    if chain.table == FIREWALLD:
+        return Remedy(FIREWALLD, FIREWALLD, _firewalld_commands(hook, allow))
+    if any(name.startswith("ufw") for name in table_chains):
+        return Remedy("ufw", "ufw", _ufw_commands(hook, allow))
+    return insert_rule(chain, allow)
+
+
+def insert_rule(chain: Chain, allow: Allow) -> Remedy:
+    """Return the iptables or nft commands that insert an accept rule at the start of a chain."""
+    tables = ("filter", "raw", "mangle") if allow.name_table else ("filter",)
+    if chain.family in ("ip", "ip6") and chain.table in tables and chain.chain.isupper():
+        program = f"{chain.family}tables"
+        return Remedy(program, f"chain {chain}", _iptables_commands(program, chain, allow))
+    return Remedy("nft", f"chain {chain}", [_nft_command(chain, allow)])
+
+
+def insert_legacy_rule(chain: Chain, allow: Allow) -> str:
+    """Return the command for a chain whose ``family`` is iptables-legacy or ip6tables-legacy."""
+    return " && ".join(_iptables_commands(chain.family, chain, allow))
+
+
 def trust_bridges(*, outranked: bool = False) -> str:
     """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
 
     ``outranked`` means that another firewalld zone matches the containers by source address, which takes
     precedence.
     """
-    add = f"--zone=trusted --add-interface={BRIDGE}+"
+    trust = _trust(f"{BRIDGE}*")
     if not outranked:
-        return f"firewall-cmd --permanent {add} && firewall-cmd {add}"
+        return _now_and_permanently(trust)
     first = "firewall-cmd --permanent --zone=trusted --set-priority=-1"
-    return f"{first} && {TRUST_BRIDGES} && {RELOAD_FIREWALLD}"
+    return f"{first} && firewall-cmd --permanent {trust} && {RELOAD_FIREWALLD}"
 
 
-def is_strict_forwarding(rule: Rule) -> bool:
-    """Return whether a refusal of firewalld's comes from its setting StrictForwardPorts=yes."""
-    return rule.get("chain") in ("filter_FORWARD_dnat", "filter_INPUT_dnat")
+def is_strict_forwarding(chain: Chain, rule: Rule | None) -> bool:
+    """Return whether a blocking rule comes from firewalld's setting StrictForwardPorts=yes."""
+    if chain.table != FIREWALLD or rule is None:
+        return False
+    return rule["chain"] in ("filter_FORWARD_dnat", "filter_INPUT_dnat")
 
 
 def allow_translated(ports: str, protocol: str, *, local: bool = False) -> str:
@@ -55,29 +111,6 @@ def allow_translated(ports: str, protocol: str, *, local: bool = False) -> str:
     return shell.command("firewall-cmd", "--permanent", "--add-rich-rule", rule)
 
 
-def is_ufw(chains: Iterable[str]) -> bool:
-    """Return whether ufw manages the nftables table that has these chains."""
-    return any(name.startswith("ufw") for name in chains)
-
-
-def accept_queries(chain: Chain, family: str, neighbours: Collection[str], rule: Rule | None = None) -> str:
-    """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
-
-    ``neighbours`` names the chains in the same nftables table as ``chain``. Their names reveal whether ufw
-    manages the table. ``rule`` is the rule that drops the queries, or None for the chain's policy.
-    """
-    if chain.table == FIREWALLD and is_strict_forwarding(rule or {}):
-        return f"{allow_translated('53', 'udp', local=True)} && {RELOAD_FIREWALLD}"
-    if chain.table == FIREWALLD:
-        return trust_bridges()
-    if is_ufw(neighbours):
-        return f"ufw {'prepend ' if rule else ''}allow in on {BRIDGE}+ to {SERVERS[family]}"
-    if (chain.family, chain.table, chain.chain) == (family, "filter", "INPUT"):
-        return iptables_accept_queries(f"{family}tables")
-    accept = f'insert rule {chain} iifname "{BRIDGE}*" {family} daddr {SERVERS[family]} accept'
-    return shell.command("nft", accept)
-
-
 def iptables_accept_forwarded(program: str, number: int, docker_bridges: Iterable[str]) -> str:
     """Return the commands that accept containers' packets before rule ``number`` of a FORWARD chain.
 
@@ -88,7 +121,92 @@ def iptables_accept_forwarded(program: str, number: int, docker_bridges: Iterabl
     return "; ".join(f"{program} -I FORWARD {at} {rule}" for at, rule in enumerate(rules, start=number))
 
 
-def iptables_accept_queries(program: str) -> str:
-    """Return the command that accepts containers' DNS queries in iptables, ip6tables or a legacy variant."""
-    server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
-    return f"{program} -I INPUT -i {BRIDGE}+ -d {server} -j ACCEPT"
+def port_range(ports: range, separator: str) -> str:
+    """Format one port, or the first and the last of several."""
+    return separator.join(map(str, dict.fromkeys([*ports[:1], *ports[-1:]])))
+
+
+def _firewalld_commands(hook: str, allow: Allow) -> list[str]:
+    if allow.in_device:
+        return [_now_and_permanently(_trust(allow.in_device))]
+    if allow.out_device:
+        commands = [f"firewall-cmd --permanent {_trust(allow.out_device)}"]
+        if hook == "output":
+            commands.append(_HOST_TO_TRUSTED)
+        return [*commands, RELOAD_FIREWALLD]
+    options = [f"--add-port={ports}/{allow.protocol}" for ports in _port_arguments(allow, "-")]
+    return [_now_and_permanently(" ".join(options))]
+
+
+def _trust(device: str) -> str:
+    return f"--zone=trusted --add-interface={_iptables_pattern(device)}"
+
+
+def _now_and_permanently(options: str) -> str:
+    return f"firewall-cmd --permanent {options} && firewall-cmd {options}"
+
+
+def _ufw_commands(hook: str, allow: Allow) -> list[str]:
+    command = "ufw route" if hook == "forward" else "ufw"
+    command += " prepend allow" if allow.prepend else " allow"
+    arguments = _port_arguments(allow, ":")
+    if not (allow.in_device or allow.out_device or allow.destination):
+        return [f"{command} {ports}/{allow.protocol}" for ports in arguments]
+    if allow.in_device:
+        command += f" in on {_iptables_pattern(allow.in_device)}"
+    if allow.out_device:
+        command += f" out on {_iptables_pattern(allow.out_device)}"
+    if arguments:
+        command += f" proto {allow.protocol} to {allow.destination or 'any'}"
+        return [f"{command} port {ports}" for ports in arguments]
+    if allow.destination:
+        command += f" to {allow.destination}"
+    return [command]
+
+
+def _iptables_commands(program: str, chain: Chain, allow: Allow) -> list[str]:
+    words = [program, "-t", chain.table] if allow.name_table else [program]
+    words += ["-I", chain.chain]
+    if allow.in_device:
+        words += ["-i", _iptables_pattern(allow.in_device)]
+    if allow.out_device:
+        words += ["-o", _iptables_pattern(allow.out_device)]
+    if allow.destination:
+        words += ["-d", allow.destination]
+    if allow.dnat:
+        words += ["-m", "conntrack", "--ctstate", "DNAT"]
+    if allow.mark:
+        words += ["-m", "mark", "--mark", f"{allow.mark:#x}/{allow.mark:#x}"]
+    rules = [[*words, "-p", allow.protocol, "--dport", ports] for ports in _port_arguments(allow, ":")]
+    return [shell.command(*rule, "-j", "ACCEPT") for rule in rules or [words]]
+
+
+def _nft_command(chain: Chain, allow: Allow) -> str:
+    rule = f"insert rule {chain}"
+    if allow.in_device:
+        rule += f' iifname "{allow.in_device}"'
+    if allow.out_device:
+        rule += f' oifname "{allow.out_device}"'
+    if allow.destination:
+        family = "ip6" if ":" in allow.destination else "ip"
+        rule += f" {family} daddr {allow.destination}"
+    if allow.dnat:
+        rule += " ct status dnat"
+    if allow.mark:
+        rule += f" meta mark & {allow.mark:#x} != 0"
+    if isinstance(allow.ports, range):
+        rule += f" {allow.protocol} dport {port_range(allow.ports, '-')}"
+    elif allow.ports:
+        rule += f" {allow.protocol} dport {{ {', '.join(map(str, allow.ports))} }}"
+    return shell.command("nft", f"{rule} accept")
+
+
+def _port_arguments(allow: Allow, separator: str) -> list[str]:
+    if isinstance(allow.ports, range):
+        return [port_range(allow.ports, separator)]
+    return [str(port) for port in allow.ports]
+
+
+def _iptables_pattern(device: str) -> str:
+    """Write a device's name with the wildcard of iptables, which ufw and firewalld use too."""
+    return f"{device[:-1]}+" if device.endswith("*") else device

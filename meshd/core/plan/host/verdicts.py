@@ -1,14 +1,12 @@
 """Predicts how another program's nftables chain treats a packet, from its rules in nft's JSON form.
 
-Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a
-rate limit, an iptables extension, a field that the given packet does not specify) is taken not to match.
-The exception is a rule that returns for packets within a rate limit or for local addresses, as in ufw's chain
-``ufw-not-local``, which drops the rest.
+Jumps, gotos and verdict maps are followed. Some conditions are undecidable: a named set, a rate limit, an
+iptables extension, or a field that the given packet does not specify. ``judge`` has two ways to treat them.
 """
 
 import functools
 import ipaddress
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -19,6 +17,7 @@ Packet = Mapping[str, str | int]
 
 MAX_JUMPS = 16  # the kernel's NFT_JUMP_STACK_SIZE
 _VERDICTS = {"accept", "drop", "reject", "return", "jump", "goto"}
+_HEADERS = {"ip", "ip6", "tcp", "udp", "sctp", "icmp", "icmpv6"}
 _NEUTRAL = {"counter", "log"}
 _LOG_EXTENSIONS = {"LOG", "NFLOG"}
 _USUALLY_TRUE = {"limit", "hashlimit", "addrtype"}  # iptables matches that an ordinary packet satisfies
@@ -34,9 +33,55 @@ class Verdict(NamedTuple):
     rule: Rule | None = None  # the rule that decided; None for the chain's policy
 
 
-def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], packet: Packet) -> Verdict:
-    """Return the verdict of a base chain. ``rules_of`` returns the rules of any chain in its table."""
-    return _walk(rules_of, chain["name"], packet, MAX_JUMPS) or Verdict(chain.get("policy") != "drop")
+class _Outcome(NamedTuple):
+    """What a chain may do with a packet. If it neither accepts nor returns the packet, it refuses it."""
+
+    accepts: bool = False
+    returns: bool = False
+    rule: Rule | None = None  # the rule that ends the walk
+
+
+def judge(
+    rules_of: Callable[[str], Sequence[Rule]],
+    base: Mapping[str, Any],
+    packet: Packet,
+    *,
+    skip_undecidable: bool,
+) -> Verdict:
+    """Return the verdict of a base chain. ``rules_of`` returns the rules of any chain in its table.
+
+    With ``skip_undecidable``, an undecidable rule is taken not to match. Otherwise it may match, and the
+    packet counts as accepted unless the chain refuses it either way.
+    """
+    outcomes: dict[str, _Outcome] = {}
+
+    def outcome_of(action: Part, rule: Rule) -> _Outcome:
+        if call := action.get("jump") or action.get("goto"):
+            chain = call["target"]
+            if chain not in outcomes:
+                outcomes[chain] = _Outcome(returns=True)  # chains read at different times may form a loop
+                outcomes[chain] = walk(chain)
+            return outcomes[chain]
+        if "return" in action:
+            return _Outcome(returns=True)
+        return _Outcome(accepts=not is_refusal(action), rule=rule)
+
+    def walk(chain: str) -> _Outcome:
+        returns = False
+        for rule in rules_of(chain):
+            for action, is_certain in _actions(rule, packet, skip_undecidable=skip_undecidable):
+                outcome = outcome_of(action, rule)
+                if outcome.accepts:
+                    return outcome
+                if outcome.returns and "jump" in action:
+                    continue
+                returns |= outcome.returns
+                if is_certain:
+                    return _Outcome(returns=returns, rule=outcome.rule)
+        return _Outcome(returns=True)
+
+    outcome = walk(base["name"])
+    return Verdict(outcome.accepts or (outcome.returns and base.get("policy") != "drop"), outcome.rule)
 
 
 def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
@@ -81,42 +126,52 @@ def significant_parts(rule: Rule) -> list[Part]:
     return parts
 
 
-def _walk(
-    rules_of: Callable[[str], Sequence[Rule]], chain: str, packet: Packet, jumps: int
-) -> Verdict | None:
-    """Return the verdict of one chain, or None if the packet returns from it."""
-    for rule in rules_of(chain) if jumps else ():
-        match _action(rule, packet):
-            case {"accept": _}:
-                return Verdict(accepted=True, rule=rule)
-            case {"drop": _} | {"reject": _}:
-                return Verdict(accepted=False, rule=rule)
-            case {"return": _}:
-                return None
-            case {"goto": {"target": target}}:
-                return _walk(rules_of, target, packet, jumps - 1)
-            case {"jump": {"target": target}}:
-                if (verdict := _walk(rules_of, target, packet, jumps - 1)) is not None:
-                    return verdict
-    return None
-
-
-def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
-    """Return the verdict statement that a rule certainly applies to the packet, if any."""
+def _actions(rule: Rule, packet: Packet, *, skip_undecidable: bool) -> Iterable[tuple[Part, bool]]:
+    """Return the verdict statements of a rule to follow, and whether each certainly applies."""
     parts = significant_parts(rule)
+    if not skip_undecidable:
+        return _possible_actions(parts, packet)
+    if parts and "return" in parts[-1]:
+        # Assume that the packet is within a rate limit, or for a local address. Chains such as ufw's
+        # ``ufw-not-local`` return for those packets, and drop the rest.
+        parts = [
+            part for part in parts if "limit" not in part and extension(part, "match") not in _USUALLY_TRUE
+        ]
+    return [(action, True) for action, is_certain in _possible_actions(parts, packet) if is_certain]
+
+
+def _possible_actions(parts: Sequence[Part], packet: Packet) -> Iterator[tuple[Part, bool]]:
+    is_certain = True
     for part in parts:
-        if "return" in parts[-1] and ("limit" in part or extension(part, "match") in _USUALLY_TRUE):
-            continue
         if _VERDICTS & part.keys():
-            return part
-        if "vmap" in part:
-            value, entries = packet.get(_field(part["vmap"]["key"])), part["vmap"]["data"]
-            if value is None or not isinstance(entries, dict):
-                return None
-            return next((action for key, action in entries["set"] if _equals(value, key)), None)
-        if "match" not in part or not certainly_matches(part["match"], packet):
-            return None
-    return None
+            yield part, is_certain
+        elif "queue" in part or extension(part, "target") == "NFQUEUE":  # another program decides
+            yield {"accept": None}, False
+        elif "vmap" in part:
+            yield from _vmap_actions(part["vmap"], packet, is_certain=is_certain)
+        elif _lacks_header(packet, tested_field(part).partition(" ")[0]):
+            return
+        elif "match" not in part or (holds := decide(part["match"], packet)) is None:
+            is_certain = False
+        elif not holds:
+            return
+
+
+def _vmap_actions(vmap: Part, packet: Packet, *, is_certain: bool) -> Iterator[tuple[Part, bool]]:
+    if not isinstance(vmap["data"], dict):  # a named map, whose entries are unknown
+        yield {"accept": None}, False
+        return
+    for key, action in vmap["data"]["set"]:
+        holds = decide({"op": "==", "left": vmap["key"], "right": key}, packet)
+        if holds is not False and "continue" not in action:
+            yield action, is_certain and holds is True
+
+
+def _lacks_header(packet: Packet, protocol: str) -> bool:
+    if protocol not in _HEADERS or "meta l4proto" not in packet:
+        return False
+    family = "ip" if packet["meta nfproto"] == "ipv4" else "ip6"
+    return protocol not in (family, packet["meta l4proto"])
 
 
 def certainly_matches(condition: Mapping[str, Any], packet: Packet) -> bool:

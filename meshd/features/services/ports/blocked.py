@@ -10,17 +10,17 @@ from typing import NamedTuple
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import marks, names
-from meshd.core.plan.host import refusals, remedies, verdicts
+from meshd.core.plan.host import remedies, verdicts
 from meshd.core.plan.objects import Chain
 from meshd.features.services.ports import flows
-from meshd.features.services.ports.flows import Flow, Probe, TrafficKind
-from meshd.system.kernel.firewall import foreign
+from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.system.kernel.firewall import checker, foreign
 from meshd.system.kernel.host.uplinks import Uplink
 
 BLOCKED = AlarmKind("port-blocked", check="other firewalls")
 COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these have been run
 
-_IPTABLES = {"ip": "iptables", "ip6": "ip6tables"}
+_BRIDGES = f"{names.BRIDGE}*"
 _RPFILTER = "firewalld (IPv6_rpfilter)"
 _SET_RPFILTER = {  # from the strictest value to the loosest
     value: shell.command(
@@ -28,10 +28,8 @@ _SET_RPFILTER = {  # from the strictest value to the loosest
     )
     for value in ("strict", "loose", "no")
 }
-_HOST_ACCESS = {
-    TrafficKind.SENT: "loose",
-    TrafficKind.FROM_HOST: "no",
-}  # the IPv6_rpfilter that each of these flows needs
+# The IPv6_rpfilter that each of these flows needs.
+_HOST_ACCESS = {TrafficKind.SENT: "loose", TrafficKind.FROM_HOST: "no"}
 
 
 class _Block(NamedTuple):
@@ -56,7 +54,9 @@ def alarms(
 
 def _alarm(firewall: str, blocks: Sequence[_Block]) -> Alarm:
     first, *others = dict.fromkeys(block.traffic for block in blocks)
-    commands = [*dict.fromkeys(command for block in blocks for command in block.commands)][:COMMANDS_MAX]
+    distinct = dict.fromkeys(command for block in blocks for command in block.commands)
+    distinct.pop(remedies.RELOAD_FIREWALLD, None)  # one reload at the end is enough
+    commands = list(distinct)[:COMMANDS_MAX]
     if firewall == _RPFILTER:  # one setting must suit all flows
         commands = [max(commands, key=[*_SET_RPFILTER.values()].index)]
     if firewall.startswith(remedies.FIREWALLD):
@@ -79,74 +79,57 @@ def _by_kernel(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[_Block]:
 def _by_rules(
     flow: Flow, uplinks: Sequence[Uplink], firewalls: foreign.Firewalls, reported: Set[Chain]
 ) -> Iterator[_Block]:
-    for probe in flows.probes(flow, uplinks):
-        for table, bases in firewalls.on(probe.hook).items():
-            for base in bases:
-                if base["family"] not in ("inet", "ip" if flow.version == 4 else "ip6"):
-                    continue
-                found = [refusals.certain_refusal(table.rules, base, packet) for packet in probe.packets]
-                if not all(found) or found[0] is None:
-                    continue
-                chain, rule = foreign.chain_of(base), found[0].rule or {}
-                if any(
-                    verdicts.tested_field(part).startswith("fib ")
-                    for part in verdicts.significant_parts(rule)
-                ):
-                    early = probe.hook == "prerouting" and not flows.sees_container_address(
-                        flow, base["prio"]
-                    )
-                    if not (probe.uplink and early):
-                        yield _reverse_path(flow, probe, chain)
-                elif flow.way in _HOST_ACCESS:
-                    continue
-                elif chain.table == remedies.FIREWALLD and remedies.is_strict_forwarding(rule):
-                    allow = remedies.allow_translated(flows.span(flow.ports, "-"), flow.protocol)
-                    yield _Block("firewalld (StrictForwardPorts)", flow.text, [allow])
-                elif not probe.uplink and probe.hook != "prerouting" and chain not in reported:
-                    yield _filter(flow, probe, chain, table.names)
+    for blocker in checker.find(firewalls, list(flows.required_traffic(flow, uplinks))):
+        if _is_reverse_path_filter(blocker):
+            yield _reverse_path(flow, blocker.chain)
+        elif flow.way in _HOST_ACCESS:
+            continue
+        elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
+            yield _strict_forwarding(flow)
+        elif blocker.traffic.hook != "prerouting" and blocker.chain not in reported:
+            yield _filter(flow, blocker)
+    for uplink in uplinks:
+        if uplink.is_second and flow.is_on(uplink):
+            yield from _on_second_uplink(flow, uplink.device, firewalls)
 
 
-def _reverse_path(flow: Flow, probe: Probe, chain: Chain) -> _Block:
-    traffic = f"{flow.text} on {probe.uplink}" if probe.uplink else flow.text
+def _on_second_uplink(flow: Flow, device: str, firewalls: foreign.Firewalls) -> Iterator[_Block]:
+    for blocker in checker.find(firewalls, flows.second_uplink_traffic(flow, device)):
+        if _is_reverse_path_filter(blocker):
+            if blocker.traffic.hook == "forward" or flows.sees_container_address(flow, blocker.base["prio"]):
+                yield _reverse_path(flow, blocker.chain, device)
+        elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
+            yield _strict_forwarding(flow)
+
+
+def _is_reverse_path_filter(blocker: checker.Blocker) -> bool:
+    parts = verdicts.significant_parts(blocker.rule or {})
+    return any(verdicts.tested_field(part).startswith("fib ") for part in parts)
+
+
+def _reverse_path(flow: Flow, chain: Chain, second_uplink: str = "") -> _Block:
+    traffic = f"{flow.text} on {second_uplink}" if second_uplink else flow.text
     if chain.table == remedies.FIREWALLD:
         return _Block(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
     if flow.way in _HOST_ACCESS:
-        command = _accept(chain, ["-i", flow.bridge], f'iifname "{flow.bridge}"')
-    elif probe.uplink:
-        listed = ["-i", probe.uplink, "-m", "conntrack", "--ctstate", "DNAT"]
-        command = _accept(chain, listed, f'iifname "{probe.uplink}" ct status dnat')
+        allow = remedies.Allow(in_device=flow.bridge, name_table=True)
+    elif second_uplink:
+        allow = remedies.Allow(in_device=second_uplink, dnat=True, name_table=True)
     else:
-        bit = f"{marks.RETURN:#x}"
-        listed = ["-i", f"{names.BRIDGE}+", "-m", "mark", "--mark", f"{bit}/{bit}"]
-        command = _accept(chain, listed, f'iifname "{names.BRIDGE}*" meta mark & {bit} != 0')
-    return _Block(f"the reverse-path filter in chain {chain}", traffic, [command])
+        allow = remedies.Allow(in_device=_BRIDGES, mark=marks.RETURN, name_table=True)
+    remedy = remedies.insert_rule(chain, allow)
+    return _Block(f"the reverse-path filter in {remedy.firewall}", traffic, remedy.commands)
 
 
-def _filter(flow: Flow, probe: Probe, chain: Chain, neighbours: Sequence[str]) -> _Block:
-    """Describe a refusal in a forward or output chain. ``neighbours`` names the chains of its table."""
-    bridges, is_output = f"{names.BRIDGE}+", probe.hook == "output"
-    if chain.table == remedies.FIREWALLD:
-        commands = [remedies.TRUST_BRIDGES, *([remedies.FIREWALLD_TO_BRIDGES] if is_output else [])]
-        return _Block(remedies.FIREWALLD, flow.text, commands)
-    ports = flows.span(flow.targets, ":")
-    if remedies.is_ufw(neighbours):
-        port = f"proto {flow.protocol} to any port {ports}"
-        command = (
-            f"ufw prepend allow out on {bridges}"
-            if is_output
-            else f"ufw route prepend allow out on {bridges} {port}"
-        )
-        return _Block("ufw", flow.text, [command])
-    listed, text = ["-o", bridges], f'oifname "{names.BRIDGE}*"'
-    if not is_output:
-        listed += ["-p", flow.protocol, "--dport", ports]
-        text += f" {flow.protocol} dport {flows.span(flow.targets, '-')}"
-    return _Block(f"chain {chain}", flow.text, [_accept(chain, listed, text)])
+def _strict_forwarding(flow: Flow) -> _Block:
+    command = remedies.allow_translated(remedies.port_range(flow.ports, "-"), flow.protocol)
+    return _Block("firewalld (StrictForwardPorts)", flow.text, [command])
 
 
-def _accept(chain: Chain, iptables_matches: Sequence[str], nft_matches: str) -> str:
-    """Return the command that inserts an accept rule, for the program that manages the chain."""
-    if chain.family in _IPTABLES and chain.table in ("filter", "raw", "mangle") and chain.chain.isupper():
-        program = _IPTABLES[chain.family]
-        return shell.command(program, "-t", chain.table, "-I", chain.chain, *iptables_matches, "-j", "ACCEPT")
-    return shell.command("nft", f"insert rule {chain} {nft_matches} accept")
+def _filter(flow: Flow, blocker: checker.Blocker) -> _Block:
+    """Describe a refusal in a forward or output chain."""
+    allow = remedies.Allow(out_device=_BRIDGES, name_table=True)
+    if blocker.traffic.hook == "forward":
+        allow = allow._replace(protocol=flow.protocol, ports=flow.targets)
+    remedy = blocker.remedy(allow)
+    return _Block(remedy.firewall, flow.text, remedy.commands)

@@ -5,13 +5,15 @@ from enum import Enum
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshd.core.plan.host.verdicts import Packet
+from meshd.core.plan.host.remedies import port_range
+from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.state.addresses.layout import Prefix
 from meshd.system.kernel.host.uplinks import Uplink
 
 CLIENT_PORT = 49152  # stands for a client's source port
 DSTNAT = -100  # the priority at which DNAT happens
 FIREWALLD_PREROUTING = 10  # the priority that the table ``uplinks`` takes care of (rules.py)
+_ROUTING_HOOKS = ("prerouting", "forward")
 
 
 class TrafficKind(Enum):
@@ -37,12 +39,12 @@ class Flow(NamedTuple):
     ports: range = range(0)  # the ports that the client calls
     target: int = 0  # the first port in the container, or 0 if that is unknown
     within: Prefix | None = None  # the host addresses that a published port is limited to
-    marked: bool = False  # for Way.SENT: the packets have their bridge's mark in the prerouting hook
+    marked: bool = False  # for TrafficKind.SENT: the packets have their bridge's mark in the prerouting hook
 
     @property
     def text(self) -> str:
         """Describe the traffic for the operator."""
-        return self.way.value.format(owner=self.owner, port=f"{span(self.ports, '-')}/{self.protocol}")
+        return self.way.value.format(owner=self.owner, port=f"{port_range(self.ports, '-')}/{self.protocol}")
 
     @property
     def targets(self) -> range:
@@ -56,59 +58,37 @@ class Flow(NamedTuple):
         return self.way is TrafficKind.PUBLISHED and is_open
 
 
-class Probe(NamedTuple):
-    """A flow's packets at one hook. The flow is blocked if a chain refuses all of them."""
-
-    hook: str
-    packets: Sequence[Packet]
-    uplink: str = ""  # set if only the clients on this second uplink are concerned
-
-
-def span(ports: range, separator: str) -> str:
-    """Format one port, or the first and the last of several."""
-    return separator.join(map(str, dict.fromkeys([*ports[:1], *ports[-1:]])))
-
-
-def probes(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Probe]:
-    """Yield the packets that stand for a flow."""
-    packet: Packet = {
-        "meta nfproto": f"ipv{flow.version}",
-        "meta l4proto": flow.protocol,
-        "ip protocol" if flow.version == 4 else "ip6 nexthdr": flow.protocol,
-        "ct state": "new",
-        "ct status": "dnat" if flow.way in (TrafficKind.PUBLISHED, TrafficKind.CALLED) else "",
-        "meta oifname": flow.bridge,
-    }
-    request = {
-        **packet,
-        **({f"{flow.protocol} dport": flow.target, "th dport": flow.target} if flow.target else {}),
-    }
-    request |= {"ct original proto-dst": flow.ports[0]} if packet["ct status"] else {}
+def required_traffic(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[RequiredTraffic]:
+    """Yield a flow's packets at each hook that they pass."""
+    request = _request(flow)
     match flow.way:
         case TrafficKind.PUBLISHED:
-            open_on = [each for each in uplinks if flow.is_on(each)]
-            if open_on:
-                yield Probe("forward", [_arriving(request, each.device) for each in open_on])
-            for each in (each for each in open_on if each.is_second):
-                astray = _arriving(request, each.device, strict=False, marked=False)
-                yield from (Probe(hook, [astray], each.device) for hook in ("prerouting", "forward"))
+            if devices := [each.device for each in uplinks if flow.is_on(each)]:
+                yield request._replace(
+                    in_devices=devices, other_fields=_reverse_path(strict=True, marked=True)
+                )
         case TrafficKind.CALLED:
-            yield Probe("forward", [_arriving(request, flow.bridge)])
+            yield request._replace(other_fields=_reverse_path(strict=True, marked=True))
         case TrafficKind.FORWARDED:
-            forwarded = _arriving(request, flow.bridge, strict=False)
-            yield from (Probe(hook, [forwarded]) for hook in ("prerouting", "forward"))
-            to_client = dict.fromkeys((f"{flow.protocol} dport", "th dport"), CLIENT_PORT)
-            yield Probe("output", [{**packet, **to_client, "ct state": "untracked"}])
+            for hook in _ROUTING_HOOKS:
+                yield request._replace(hook=hook, other_fields=_reverse_path(marked=True))
+            yield request._replace(hook="output", in_devices=(), port=CLIENT_PORT, state="untracked")
         case TrafficKind.CHECKED:
-            yield Probe("output", [request])
+            yield request._replace(hook="output", in_devices=())
         case TrafficKind.SENT:
             for hook, marked in (("prerouting", flow.marked), ("forward", False)):
-                yield Probe(hook, [_arriving(_anywhere(packet), flow.bridge, strict=False, marked=marked)])
-        # Even a loose check fails, because the source is one of the host's addresses.
+                yield request._replace(hook=hook, out_devices=(), other_fields=_reverse_path(marked=marked))
         case TrafficKind.FROM_HOST:
-            own = {**packet, "ct state": "untracked", "fib saddr": False, "fib saddr . mark": False}
-            for hook in ("prerouting", "forward"):
-                yield Probe(hook, [_arriving(own, flow.bridge, strict=False, marked=False)])
+            # Even a loose check fails, because the source is one of the host's addresses.
+            lookups = _reverse_path() | {"fib saddr": False, "fib saddr . mark": False}
+            for hook in _ROUTING_HOOKS:
+                yield request._replace(hook=hook, state="untracked", other_fields=lookups)
+
+
+def second_uplink_traffic(flow: Flow, device: str) -> list[RequiredTraffic]:
+    """Return a published port's requests on a second uplink, where they fail a strict reverse-path check."""
+    request = _request(flow)._replace(in_devices=[device], other_fields=_reverse_path())
+    return [request._replace(hook=hook) for hook in _ROUTING_HOOKS]
 
 
 def sees_container_address(flow: Flow, priority: int) -> bool:
@@ -116,10 +96,19 @@ def sees_container_address(flow: Flow, priority: int) -> bool:
     return priority > DSTNAT and (flow.version, priority) != (6, FIREWALLD_PREROUTING)
 
 
-def _anywhere(packet: Packet) -> Packet:
-    return {field: value for field, value in packet.items() if field != "meta oifname"}
+def _request(flow: Flow) -> RequiredTraffic:
+    is_translated = flow.way in (TrafficKind.PUBLISHED, TrafficKind.CALLED)
+    return RequiredTraffic(
+        "forward",
+        flow.version,
+        flow.protocol,
+        flow.target,
+        in_devices=[flow.bridge],
+        out_devices=[flow.bridge],
+        original_port=flow.ports[0] if is_translated else 0,
+    )
 
 
-def _arriving(packet: Packet, device: str, *, strict: bool = True, marked: bool = True) -> Packet:
-    """Add the input interface, and whether a strict reverse-path check passes without and with the mark."""
-    return {**packet, "meta iifname": device, "fib saddr . iif": strict, "fib saddr . mark . iif": marked}
+def _reverse_path(*, strict: bool = False, marked: bool = False) -> dict[str, bool]:
+    """Describe whether a strict reverse-path check passes without the packet's mark, and with it."""
+    return {"fib saddr . iif": strict, "fib saddr . mark . iif": marked}

@@ -1,18 +1,19 @@
-"""Finds the other firewalls that still drop containers' packets, and tells the operator how to open them.
+"""Reports the firewalls that drop containers' outbound traffic or DNS queries despite meshd's accept rules.
 
 Each result maps a chain to an error, whose ``remedy`` is the command to run, if there is one. Calls block.
 """
 
 import errno
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from meshd.core.plan.host import accept_rules, remedies, verdicts
 from meshd.core.plan.host.remedies import SERVERS
+from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.names import BRIDGE, NAME_PORT
 from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall import foreign, legacy
+from meshd.system.kernel.firewall import checker, foreign, legacy
 
 DROPS_OUTBOUND = "the chain drops containers' outbound traffic"
 OWNED = f"{DROPS_OUTBOUND}, and only the program that owns its table can edit it"
@@ -29,9 +30,9 @@ def of_forwarding(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
         for base in bases:
             # Elsewhere meshd has lifted the default drop, but firewalld has more for zones with sources.
             judged = table.is_owned or base["table"] == remedies.FIREWALLD
-            verdict = _outbound_drop(table, base) if judged else None
-            if verdict is not None and (table.is_owned or _is_zone_target(verdict)):
-                found[foreign.chain_of(base)] = _blocked_error(table, base, verdict)
+            blocker = _outbound_blocker(table, base) if judged else None
+            if blocker and (table.is_owned or _is_zone_target(blocker.rule)):
+                found[blocker.chain] = _outbound_error(blocker)
     for closed in legacy.closed_forward():
         chain = Chain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
@@ -53,82 +54,66 @@ def of_queries(
 
     ``refused`` holds the errors of the attempts to add accept rules.
     """
-    found = {
-        Chain(program, legacy.TABLE, "INPUT"): KernelError(
-            f"{program} {DROPS_QUERIES}", remedy=remedies.iptables_accept_queries(program)
-        )
-        for program in legacy.closed_input()
-    }
-    inputs = firewalls.on("input")
-    senders = foreign.topology()[0] if inputs else []
-    for table, bases in inputs.items():
-        for base in bases:
-            chain = foreign.chain_of(base)
-            dropped = {
-                sender.family: verdict
-                for sender in senders
-                if (verdict := _query_drop(table, base, sender)) and not _mentions(table, sender.family)
-            }
-            if not dropped:
-                continue
-            what = refused[chain].what if chain in refused else f"chain {chain} {DROPS_QUERIES}"
-            commands = [
-                remedies.accept_queries(chain, family, table.names, verdict.rule)
-                for family, verdict in dropped.items()
-            ]
-            if table.is_owned:
-                what += ", and only the program that owns its table can change it"
-                commands = commands if chain.table == remedies.FIREWALLD else []
-            found[chain] = KernelError(what, remedy=" && ".join(dict.fromkeys(commands)))
+    found = {}
+    for program in legacy.closed_input():
+        chain = Chain(program, legacy.TABLE, "INPUT")
+        server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
+        remedy = remedies.insert_legacy_rule(chain, remedies.Allow(f"{BRIDGE}*", destination=server))
+        found[chain] = KernelError(f"{program} {DROPS_QUERIES}", remedy=remedy)
+    senders = foreign.topology()[0] if firewalls.on("input") else []
+    by_chain: dict[Chain, dict[str, checker.Blocker]] = {}
+    for blocker in checker.find(firewalls, _queries(senders)):
+        if not _mentions(blocker.table, blocker.traffic.family):
+            by_chain.setdefault(blocker.chain, {})[blocker.traffic.family] = blocker
+    for chain, by_family in by_chain.items():
+        what = refused[chain].what if chain in refused else f"chain {chain} {DROPS_QUERIES}"
+        remedy = " && ".join(dict.fromkeys(map(_query_remedy, by_family.values())))
+        if any(blocker.table.is_owned for blocker in by_family.values()):
+            what += ", and only the program that owns its table can change it"
+            if chain.table != remedies.FIREWALLD:
+                remedy = ""
+        found[chain] = KernelError(what, remedy=remedy)
     return found
 
 
 def pass_queries(firewalls: foreign.Firewalls, senders: Sequence[foreign.Sender]) -> bool:
     """Predict whether all firewalls accept DNS queries from containers on another program's bridge."""
-    return not any(map(legacy.closed_input, {each.bridge for each in senders})) and not any(
-        _query_drop(table, base, sender)
-        for table, bases in firewalls.on("input").items()
-        for base in bases
-        for sender in senders
-    )
+    if any(map(legacy.closed_input, {each.bridge for each in senders})):
+        return False
+    return not any(checker.find(firewalls, _queries(senders)))
 
 
-def _outbound_drop(table: foreign.Table, base: dict[str, Any]) -> verdicts.Verdict | None:
-    """Return the verdict of a chain that drops by default, if it drops a bridge's packets to every uplink."""
+def _outbound_blocker(table: foreign.Table, base: dict[str, Any]) -> checker.Blocker | None:
+    """Check whether a chain that drops by default drops a bridge's packets to every uplink."""
     if not verdicts.denies_by_default(base, table.rules(base["name"])):
         return None
     senders, uplinks = foreign.topology()
     for sender in senders:
-        if sender.outbound and base["family"] in ("inet", sender.family):
-            packets = [sender.packet(oifname=uplink) for uplink in uplinks] or [sender.packet()]
-            found = [verdicts.judge(table.rules, base, packet) for packet in packets]
-            if not any(verdict.accepted for verdict in found):
-                return found[0]
+        traffic = sender.traffic("forward")._replace(out_devices=uplinks)
+        if sender.outbound and (blocker := checker.check_chain(table, base, traffic)):
+            return blocker
     return None
 
 
-def _is_zone_target(verdict: verdicts.Verdict) -> bool:
+def _is_zone_target(rule: verdicts.Rule | None) -> bool:
     """Return whether firewalld 2 refused a packet for the zone that its source address is in."""
-    rule = verdict.rule
     return rule is not None and rule["chain"] == "filter_FORWARD_POLICIES" and verdicts.tests_source(rule)
 
 
-def _blocked_error(table: foreign.Table, base: dict[str, Any], verdict: verdicts.Verdict) -> KernelError:
-    what = OWNED if table.is_owned else DROPS_OUTBOUND
-    if base["table"] == remedies.FIREWALLD:
-        outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
+def _outbound_error(blocker: checker.Blocker) -> KernelError:
+    what = OWNED if blocker.table.is_owned else DROPS_OUTBOUND
+    if blocker.chain.table == remedies.FIREWALLD:
+        outranked = blocker.rule is not None and verdicts.tests_source(blocker.rule)
         return KernelError(what, errno=errno.EPERM, remedy=remedies.trust_bridges(outranked=outranked))
     return KernelError(f"{what}; let that program forward packets from {BRIDGE}*", errno=errno.EPERM)
 
 
-def _query_drop(
-    table: foreign.Table, base: dict[str, Any], sender: foreign.Sender
-) -> verdicts.Verdict | None:
-    """Return the verdict with which a chain drops a sender's DNS queries, or None if it accepts them."""
-    if base["family"] not in ("inet", sender.family):
-        return None
-    found = (verdicts.judge(table.rules, base, query) for query in _queries(sender))
-    return next((verdict for verdict in found if not verdict.accepted), None)
+def _query_remedy(blocker: checker.Blocker) -> str:
+    if remedies.is_strict_forwarding(blocker.chain, blocker.rule):
+        return f"{remedies.allow_translated('53', 'udp', local=True)} && {remedies.RELOAD_FIREWALLD}"
+    server = blocker.traffic.destination
+    allow = remedies.Allow(f"{BRIDGE}*", destination=server, prepend=blocker.rule is not None)
+    return blocker.remedy(allow).command
 
 
 def _mentions(table: foreign.Table, family: str) -> bool:
@@ -145,15 +130,12 @@ def _mentions(table: foreign.Table, family: str) -> bool:
     )
 
 
-def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
-    """Describe a UDP and a TCP query as an input chain sees them, after the redirect to the server."""
-    for protocol in ("udp", "tcp"):
-        yield {
-            **sender.packet(l4proto=protocol),
-            "ct status": "dnat",
-            "ct original proto-dst": 53,
-            f"{sender.family} daddr": SERVERS[sender.family],
-            "ip protocol" if sender.family == "ip" else "ip6 nexthdr": protocol,
-            f"{protocol} dport": NAME_PORT,
-            "th dport": NAME_PORT,
-        }
+def _queries(senders: Sequence[foreign.Sender]) -> list[RequiredTraffic]:
+    """Describe DNS queries as an input chain sees them, after the redirect to the server."""
+    return [
+        sender.traffic("input")._replace(
+            protocol=protocol, port=NAME_PORT, destination=SERVERS[sender.family], original_port=53
+        )
+        for sender in senders
+        for protocol in ("tcp", "udp")
+    ]

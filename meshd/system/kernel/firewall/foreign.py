@@ -7,7 +7,7 @@ import ipaddress
 from typing import Any, NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.host.verdicts import Packet
+from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
@@ -144,11 +144,12 @@ class Sender(NamedTuple):
     address: str = ""  # the bridge's address, which stands in for the containers' addresses; "" if unknown
     outbound: bool = True  # whether the bridge's containers have a route out of their network
 
-    def packet(self, **more: str) -> Packet:
-        """Describe a connection's first packet from these containers. ``more`` adds nft meta fields."""
-        meta = {"iifname": self.bridge, "nfproto": "ipv4" if self.family == "ip" else "ipv6", **more}
-        source = {f"{self.family} saddr": self.address} if self.address else {}
-        return {"ct state": "new", **source, **{f"meta {key}": value for key, value in meta.items()}}
+    def traffic(self, hook: str) -> RequiredTraffic:
+        """Describe the first packets of these containers' connections."""
+        version = 4 if self.family == "ip" else 6
+        return RequiredTraffic(
+            hook, version, in_devices=[self.bridge], source=self.address, skip_undecidable=True
+        )
 
 
 def topology() -> tuple[list[Sender], list[str]]:

@@ -9,10 +9,10 @@ from meshd.errors import BadRequest
 @pytest.mark.parametrize(
     "name", ["", "lo", "all", "default", ".", "..", "a/b", "a:b", "a%d", "a b", "a\x07", "ä" * 8, "mv01234567", "mobile"]
 )  # fmt: skip
-def test_a_name_that_is_none_or_the_kernels_or_like_our_own_is_refused(name):
+def test_invalid_or_reserved_bridge_name_is_refused(name):
     with pytest.raises(BadRequest):
         check_name(name)
 
 
-def test_a_name_may_have_fifteen_bytes():
+def test_bridge_name_of_fifteen_bytes_is_accepted():
     check_name("b" * 15)

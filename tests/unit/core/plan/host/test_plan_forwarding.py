@@ -9,11 +9,11 @@ LEARNS = Device("eth0", False, 1, True, True)
 
 
 @pytest.mark.parametrize("device", [None, LEARNS])
-def test_nothing_is_said_where_no_network_needs_forwarding(device):
+def test_no_warning_if_no_network_needs_forwarding(device):
     assert texts_of(advice(Forwarding(False, False, (device,) if device else ()), (), ())) == []
 
 
-def test_each_family_that_is_off_is_told_with_its_command():
+def test_disabled_forwarding_gets_a_warning_and_command_per_family():
     v4, v6 = texts_of(advice(Forwarding(False, False), ["red", "blue", "bridge"], ["blue"]))
     assert v4 == (
         "IPv4 is not forwarded on this host: endpoints of network blue and 2 more networks cannot reach external hosts; "
@@ -25,7 +25,7 @@ def test_each_family_that_is_off_is_told_with_its_command():
     assert texts_of(advice(Forwarding(True, True), ["red"], ["red"])) == []
 
 
-def test_what_keeps_the_default_route_goes_first():
+def test_ipv6_remedy_sets_accept_ra_before_it_enables_forwarding():
     static = Device("eth1", False, 1, False, False)
     v4, line = texts_of(advice(Forwarding(False, False, (LEARNS, static)), ["blue"], ["blue"]))
     assert v4.endswith("run: sysctl -w net/ipv4/ip_forward=1")
@@ -44,14 +44,16 @@ def test_what_keeps_the_default_route_goes_first():
         (False, 1, True, True, False),
     ],
 )
-def test_a_device_is_told_of_only_if_it_loses_what_it_learnt(forwarding, accept_ra, ra_route, autoconf, told):
+def test_accept_ra_warning_appears_only_if_device_would_lose_its_route_or_address(
+    forwarding, accept_ra, ra_route, autoconf, told
+):
     device = Device("eth0", forwarding, accept_ra, ra_route, autoconf)
     lines = texts_of(advice(Forwarding(True, True, (device,)), ["blue"], ["blue"]))
     assert bool(lines) == told
     assert all("run: sysctl -w net/ipv6/conf/eth0/accept_ra=2" in line for line in lines)
 
 
-def test_every_device_that_learns_is_named():
+def test_accept_ra_warning_names_every_autoconfigured_device():
     def told(on):
         devices = tuple(Device(name, on, 1, True, True) for name in ("eth0", "eth1"))
         return texts_of(advice(Forwarding(True, on, devices), (), ["red", "blue"]))

@@ -38,7 +38,7 @@ MAC = "02:00:00:00:00:01"
         ("", None),
     ],
 )
-def test_networkd(text, owner):
+def test_networkd_state_file_identifies_the_nics_manager(text, owner):
     assert managers.networkd(text) == owner
 
 
@@ -55,7 +55,7 @@ def test_networkd(text, owner):
         ("", None),
     ],
 )
-def test_network_manager(text, owner):
+def test_network_manager_state_file_identifies_the_nics_manager(text, owner):
     assert managers.network_manager(text) == owner
 
 
@@ -73,7 +73,7 @@ source-directory more.d
 """
 
 
-def test_ifupdown():
+def test_ifupdown_manages_only_the_devices_in_its_interfaces_file():
     assert managers.ifupdown(INTERFACES, "F", "eth0") == Owner(IFUPDOWN, "F", dhcp=True)
     assert managers.ifupdown(INTERFACES, "F", "br7") == Owner(IFUPDOWN, "F")
     for other in ("eth", "eth1", "eth9"):
@@ -84,12 +84,12 @@ def test_ifupdown():
     assert not managers.ifupdown_ports("iface\niface br7 inet manual\n  mtu 9000", "br7")
 
 
-def test_what_an_interfaces_file_takes_in():
+def test_ifupdown_source_lines_include_each_matching_file_once():
     present = ["/etc/network/interfaces.d/a", "/etc/network/more.d/b", "/etc/network/if-up.d/c"]
     assert managers.sources(INTERFACES * 2, "/etc/network", present) == present[:2]
 
 
-def test_files_are_found_by_ifindex_and_by_name(tmp_path):
+def test_manager_files_are_found_by_ifindex_and_by_name(tmp_path):
     def put(path, text):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
@@ -129,9 +129,7 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
     "file, first",
     [("50-all.network", "10-"), ("05-eth.network", "00-"), ("10-br0.network", "00-"), ("00-a.network", "0-")],
 )
-def test_networkd_takes_our_files_before_the_cards_own_which_is_kept_but_for_what_it_matches(
-    file, first, tmp_path
-):
+def test_networkd_bridge_files_take_precedence_and_copy_the_nics_settings(file, first, tmp_path):
     owner = Owner(NETWORKD, str(tmp_path / file))
     (tmp_path / file).write_text(
         "[Match]\nName=*\n\n[Address]\nAddress=192.0.2.1/24\n[Link]\nMTUBytes=9000\n[Network]\nDHCP=no\n"
@@ -149,7 +147,7 @@ OWNERS = [Owner(program, "/etc/x") for program in (NETWORKD, NETWORK_MANAGER, NE
 
 
 @pytest.mark.parametrize("owner", OWNERS, ids=lambda owner: owner.program)
-def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
+def test_advice_for_every_manager_is_valid_shell(owner):
     told = [*managers.add_port_there(owner, "br0", "eth0"), *managers.unmanage_commands(owner, "br0")]
     if owner.program != IFUPDOWN:
         told += managers.have_it_make(owner, "br0", "eth0", MAC)
@@ -160,7 +158,7 @@ def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
         assert subprocess.run(["sh", "-n", "-c", line], check=False).returncode == 0, line
 
 
-def test_a_bridge_of_nobodys_gets_a_port_by_hand():
+def test_advice_for_unmanaged_bridge_adds_the_port_with_ip_link():
     assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith(
         "add the port with: ip link set eth0 master virbr0"
     )
@@ -175,12 +173,12 @@ def test_a_bridge_of_nobodys_gets_a_port_by_hand():
         (IFUPDOWN, "add eth0 to bridge_ports of iface br0 in f, then ifdown br0; ifup br0"),
     ],
 )
-def test_a_port_is_added_by_the_bridges_own_manager(program, last):
+def test_advice_for_managed_bridge_adds_the_port_through_its_manager(program, last):
     assert managers.add_port_there(Owner(program, "f"), "br0", "eth0")[-1] == last
 
 
 @pytest.mark.parametrize("program", [NETWORKD, NETWORK_MANAGER, NETPLAN])
-def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_metric(program):
+def test_managed_bridge_replaces_meshds_bridge_and_keeps_the_nics_mac_and_metric(program):
     _, first, *others = managers.have_it_make(Owner(program, "f", metric=101), "br0", "eth0", MAC)
     assert (first, MAC in others[0], "metric:101" in others[1]) == (
         "meshctl bridge rm br0",
@@ -189,7 +187,7 @@ def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_met
     )
 
 
-def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
+def test_advice_mentions_file_nic_and_dhcp_lease_only_if_they_exist():
     assert [managers.describe_owner(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
         "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
     ]  # fmt: skip
@@ -200,7 +198,7 @@ def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
         assert ("DHCP lease" in managers.boot_advice(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
 
 
-def test_both_of_our_files_come_before_the_cards_own():
+def test_networkd_bridge_and_port_files_sort_before_the_nics_file():
     told = managers.have_it_make(Owner(NETWORKD, "/etc/10-br0-port.network"), "br0", "eth0", MAC)
     assert [line.rpartition("/")[2] for line in told[2:]] == [
         "00-br0.netdev",
@@ -210,7 +208,7 @@ def test_both_of_our_files_come_before_the_cards_own():
     ]
 
 
-def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
+def test_advice_moves_the_nic_before_it_activates_the_bridge():
     assert managers.have_it_make(Owner(NETWORK_MANAGER, "u"), "br0", "eth0", MAC)[4:] == [
         "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0",
         "nmcli connection modify u connection.autoconnect no",
@@ -260,7 +258,7 @@ def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
         ),
     ],
 )
-def test_a_setting_is_written_and_then_put_into_effect(advice, program, lines):
+def test_advice_writes_a_setting_and_then_applies_it(advice, program, lines):
     assert advice(Owner(program), "br0", "eth0") == lines
 
 
@@ -278,7 +276,7 @@ def run_recipe(lines, folder):
     return subprocess.check_output(["sh", "-ec", local], cwd=folder, text=True).splitlines()
 
 
-def test_a_dot_in_a_bridge_name_is_escaped_in_netplan_keys(tmp_path):
+def test_dot_in_bridge_name_is_escaped_in_netplan_keys(tmp_path):
     words = run_recipe(managers.have_it_make(Owner(NETPLAN), "br0.10", "eth0.10", MAC), tmp_path)
     assert words == [
         *("bridge", "rm", "br0.10"),
@@ -287,7 +285,7 @@ def test_a_dot_in_a_bridge_name_is_escaped_in_netplan_keys(tmp_path):
     ]
 
 
-def test_odd_names_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
+def test_names_with_shell_characters_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
     words = run_recipe(managers.have_it_make(Owner(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path)
     assert words == [
         *("bridge", "rm", ODD_BRIDGE),
@@ -305,7 +303,7 @@ def test_odd_names_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
     assert owner.file in run_recipe(managers.have_it_make(owner, "BR", "NIC", MAC), tmp_path)
 
 
-def test_odd_names_are_written_to_the_managers_files_unchanged(tmp_path):
+def test_names_with_shell_characters_are_written_to_manager_files_unchanged(tmp_path):
     (tmp_path / "my lan.network").write_text("[Network]\nDHCP=yes\n")
     owner, names = Owner(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
     run_recipe(managers.have_it_make(owner, *names, MAC), tmp_path)

@@ -10,13 +10,13 @@ def on(parent, index):
     return Attachment("boot", 5, "/run/netns/a", "eth0", "mu0", "mu0", parent=parent, parent_index=index)
 
 
-def test_a_device_that_is_missing_while_its_parent_is_there_is_none():
+def test_endpoint_is_not_orphaned_while_its_parent_nic_exists():
     attachments = {ONE: on("eth1", 7), TWO: on("eth1", 7), THREE: on("", 0)}
     assert orphans(attachments, attachments, {1: "lo", 7: "eth1"}) == {}
     assert orphans(attachments, attachments, {1: "lo", 7: "lan0"}) == {}, "renamed it is the same card"
 
 
-def test_a_card_that_is_gone_or_another_of_its_name_took_it_along():
+def test_endpoint_is_orphaned_if_its_parent_nic_is_deleted_or_recreated():
     attachments = {ONE: on("eth1", 7), TWO: on("eth2", 8), THREE: on("", 0)}
     found = orphans([bytes(16), ONE, THREE], attachments, {1: "lo"})
     assert list(found) == [ONE]

@@ -54,20 +54,20 @@ def chosen(told, source, *, here="", seeds=(), peers=(), before="", **more):
 TWO_CARDS = kernel(("10.0.0.0/24", PRIVATE), ("0.0.0.0/0", PUBLIC))
 
 
-def test_a_host_that_joins_by_a_private_network_is_not_at_its_public_address():
+def test_host_with_a_private_seed_chooses_its_private_address():
     assert chosen([PUBLIC, PRIVATE], TWO_CARDS, seeds=["10.0.0.1"]) == "10.0.0.2"
 
 
-def test_the_first_host_is_at_the_default_routes_address():
+def test_first_host_chooses_the_default_routes_address():
     assert chosen([PUBLIC, PRIVATE], TWO_CARDS) == "203.0.113.2"
 
 
-def test_a_host_that_knows_peers_needs_no_seed():
+def test_host_without_seeds_chooses_the_address_that_reaches_its_peers():
     assert chosen([PUBLIC, PRIVATE], TWO_CARDS, peers=["10.0.0.1"]) == "10.0.0.2"
 
 
 @pytest.mark.parametrize("seeds", [[], ["198.51.100.1"], ["10.0.0.1"]])
-def test_a_host_stays_at_its_address_whatever_leads_to_the_peers(seeds):
+def test_host_keeps_its_previous_address_when_routes_change(seeds):
     by_vpn = kernel(("0.0.0.0/0", VPN))
     told = [PUBLIC, PRIVATE, VPN]
     assert chosen(told, by_vpn, seeds=seeds, before="203.0.113.2", nic="eth0") == "203.0.113.2"
@@ -85,7 +85,7 @@ def test_a_host_stays_at_its_address_whatever_leads_to_the_peers(seeds):
         ("", "eth0", ["10.0.0.1"], "203.0.113.2"),
     ],
 )
-def test_a_host_that_an_earlier_version_put_at_its_public_address_goes_where_it_joined(
+def test_public_address_stored_by_an_earlier_version_is_replaced_by_the_one_that_reaches_the_seeds(
     nic, bind, seeds, found
 ):
     told = {"before": "203.0.113.2", "nic": nic, "bind": bind, "here": bind or nic}
@@ -94,14 +94,14 @@ def test_a_host_that_an_earlier_version_put_at_its_public_address_goes_where_it_
     )
 
 
-def test_a_card_that_lost_its_address_is_waited_for():
+def test_host_waits_if_its_nic_has_lost_its_address():
     """Its lease is renewed, or its switch starts: the default route of another card leads elsewhere."""
     for waited in (False, True):
         with pytest.raises(ConfigError, match="eth1 no longer has an IPv4 address"):
             chosen([PUBLIC], TWO_CARDS, peers=["10.0.0.1"], before="10.0.0.2", nic="eth1", waited=waited)
 
 
-def test_a_cards_new_address_is_taken_at_once():
+def test_new_address_on_the_same_nic_is_chosen_at_once():
     renewed = "10.0.0.99/24 eth1"
     by = kernel(("0.0.0.0/0", VPN), ("0.0.0.0/0", renewed))
     assert (
@@ -110,7 +110,7 @@ def test_a_cards_new_address_is_taken_at_once():
     )
 
 
-def test_after_a_while_another_card_in_the_peers_network_takes_its_place():
+def test_other_nic_in_the_peers_subnet_is_chosen_after_waiting():
     moved = "10.0.0.7/24 bond0"
     by = kernel(("10.0.0.0/24", moved), ("0.0.0.0/0", PUBLIC))
     known = {"peers": ["198.51.100.1", "10.0.0.1"], "before": "10.0.0.2", "nic": "eth1"}
@@ -119,7 +119,7 @@ def test_after_a_while_another_card_in_the_peers_network_takes_its_place():
     assert chosen([PUBLIC, moved], by, waited=True, **known) == "10.0.0.7"
 
 
-def test_a_named_card_is_kept_to():
+def test_bind_to_a_nic_overrides_routes_and_previous_address():
     by = kernel(("0.0.0.0/0", PUBLIC), ("0.0.0.0/0", PRIVATE))
     assert chosen([PUBLIC, PRIVATE], by, here="eth1", bind="eth1") == "10.0.0.2"
     assert (
@@ -130,7 +130,7 @@ def test_a_named_card_is_kept_to():
         chosen([PUBLIC], by, bind="eth1", before="10.0.0.2", nic="eth1", waited=True)
 
 
-def test_the_family_of_the_seeds_and_then_of_the_address_before_is_kept_to():
+def test_address_family_follows_the_seeds_and_then_the_previous_address():
     by = kernel(("0.0.0.0/0", PUBLIC), ("::/0", V6))
     assert chosen([PUBLIC, V6], by) == "203.0.113.2"
     assert chosen([PUBLIC, V6], by, family=6) == "2001:db8::2"
@@ -139,13 +139,13 @@ def test_the_family_of_the_seeds_and_then_of_the_address_before_is_kept_to():
         chosen([V6], by, before="203.0.113.2", nic="eth0")
 
 
-def test_an_address_of_the_host_among_the_seeds_says_where_it_is():
+def test_own_address_among_the_seeds_is_chosen_unless_it_is_loopback():
     assert chosen([PUBLIC, PRIVATE], TWO_CARDS, seeds=["203.0.113.9", "10.0.0.2"]) == "10.0.0.2"
     local = "127.0.0.1/8 lo inward"
     assert chosen([local, PUBLIC, PRIVATE], TWO_CARDS, seeds=["127.0.0.1"]) == "203.0.113.2"
 
 
-def test_without_any_route_the_only_card_is_taken():
+def test_host_without_routes_chooses_its_only_nic():
     nowhere = kernel()
     docker = "172.17.0.1/16 docker0 inward"
     assert chosen([docker, PRIVATE, "10.0.0.3/24 eth1"], nowhere) == "10.0.0.2"
@@ -155,7 +155,7 @@ def test_without_any_route_the_only_card_is_taken():
         chosen([docker], nowhere)
 
 
-def test_a_temporary_address_is_replaced_by_the_lasting_one_of_its_network():
+def test_stable_ipv6_address_is_preferred_to_a_temporary_one_in_the_same_subnet():
     passing = "2001:db8::aaaa/64 eth0 passing"
     other = "fd00::2/64 eth0"
     assert chosen([passing, other, V6], kernel(("::/0", passing))) == "2001:db8::2"
@@ -172,28 +172,28 @@ def test_a_temporary_address_is_replaced_by_the_lasting_one_of_its_network():
         ("203.0.113.2", ["172.17.0.2"], None),  # a container
     ],
 )
-def test_a_peer_in_the_network_of_another_card_is_found(address, peers, found):
+def test_peer_in_another_nics_subnet_is_detected(address, peers, found):
     told = held(VPN, PUBLIC, PRIVATE, V6, "172.17.0.1/16 docker0 inward")
     said = peer_on_other_subnet(packed(address), told, map(packed, peers))
     assert (said and (str(ipaddress.ip_address(said[0])), said[1].nic)) == found
 
 
-def test_of_a_named_cards_addresses_the_one_used_before_is_kept():
+def test_bind_to_a_nic_with_several_addresses_keeps_the_previous_one():
     told = [PRIVATE, "10.0.0.3/24 eth1"]
     assert chosen(told, TWO_CARDS, here="eth1", bind="eth1", before="10.0.0.3") == "10.0.0.3"
 
 
 @pytest.mark.parametrize("known", [{"before": "10.0.0.2"}, {"nic": "eth1"}])
-def test_a_host_waits_only_where_it_knows_both_its_address_and_its_card(known):
+def test_host_does_not_wait_unless_previous_address_and_nic_are_both_known(known):
     assert chosen([PUBLIC], TWO_CARDS, **known) == "203.0.113.2"
 
 
-def test_without_any_route_a_temporary_address_is_passed_over():
+def test_host_without_routes_skips_temporary_addresses():
     assert chosen(["fd00::2/64 eth1 passing", V6], kernel()) == "2001:db8::2"
     assert chosen(["fd00::2/64 eth0 passing", V6], kernel(), here="eth0", bind="eth0") == "2001:db8::2"
 
 
-def test_the_way_to_a_seed_comes_before_the_way_to_a_peer():
+def test_route_to_a_seed_is_preferred_to_route_to_a_peer():
     assert chosen([PUBLIC, PRIVATE], TWO_CARDS, seeds=["10.0.0.1"], peers=["203.0.113.1"]) == "10.0.0.2"
 
 
@@ -205,11 +205,11 @@ def test_the_way_to_a_seed_comes_before_the_way_to_a_peer():
         ("203.0.113.3/24 eth1", "203.0.113.1"),
     ],
 )
-def test_a_temporary_address_the_same_card_and_the_same_network_are_no_second_way(other, peer):
+def test_other_subnet_check_ignores_temporary_addresses_and_own_nic_and_subnet(other, peer):
     assert peer_on_other_subnet(packed("203.0.113.2"), held(VPN, PUBLIC, other), [packed(peer)]) is None
 
 
-def test_of_a_cards_addresses_the_one_that_the_kernel_sends_from_is_taken_and_else_the_first():
+def test_nic_with_several_addresses_uses_the_routes_source_or_else_the_first():
     told, nic = [PRIVATE, "10.0.0.3/24 eth1", "10.5.0.2/24 eth1"], {"here": "eth1", "bind": "eth1"}
     by = kernel(("10.5.0.0/24", told[2]), ("0.0.0.0/0", told[1]))
     assert chosen(told, by, **nic) == "10.0.0.3"

@@ -42,7 +42,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize(("asked", "words"), BROKEN.values(), ids=BROKEN)
-def test_each_rule_is_one_line_that_names_parent_and_network(asked, words):
+def test_unsuitable_parent_is_refused_with_its_name_and_the_networks(asked, words):
     assert len(list(parents.parent_problems(asked))) == 1
     with pytest.raises(Conflict) as caught:
         parents.check(asked)
@@ -65,21 +65,21 @@ def test_each_rule_is_one_line_that_names_parent_and_network(asked, words):
         ParentRequest(yard(mode="passthru"), ETH, (), False),
     ],
 )
-def test_what_breaks_no_rule_is_allowed(asked):
+def test_suitable_parent_is_accepted(asked):
     parents.check(asked)
 
 
 @pytest.mark.parametrize(
     ("driver", "mode"), [("macvlan", "private"), ("ipvlan", "l2"), ("macvlan", "passthru")]
 )
-def test_one_device_carries_one_mode(driver, mode):
+def test_parent_of_a_passthru_network_refuses_a_second_network(driver, mode):
     with pytest.raises(Conflict):
         parents.check(
             ParentRequest(yard(driver, mode), ETH, (OtherNetwork("red", "macvlan", "passthru"),), False)
         )
 
 
-def test_a_wireless_or_promiscuous_parent_is_warned_of_and_not_refused():
+def test_wireless_or_promiscuous_parent_is_accepted_with_a_warning():
     radio = parent(wireless=True, promiscuous=True)
     parents.check(ParentRequest(yard(), radio, (), False))
     wireless, promiscuous = parents.warnings(radio, yard())
@@ -89,7 +89,7 @@ def test_a_wireless_or_promiscuous_parent_is_warned_of_and_not_refused():
     assert parents.warnings(ETH, yard()) == []
 
 
-def test_a_lan_that_cannot_be_asked_about_ipv6_addresses_is_warned_of_where_there_are_any():
+def test_parent_without_link_local_address_gets_a_warning_only_for_ipv6_networks():
     mute = parent(solicits="no")
     assert parents.warnings(mute, yard()) == []
     (told,) = parents.warnings(mute, yard(subnets=("fd00::/64",)))
@@ -97,26 +97,26 @@ def test_a_lan_that_cannot_be_asked_about_ipv6_addresses_is_warned_of_where_ther
 
 
 @pytest.mark.parametrize("carrier", [Parent("eth9", missing=True), parent(up=False), parent(loopback=True)])
-def test_a_vlan_sub_interface_is_not_made_on_what_cannot_carry_it(carrier):
+def test_vlan_on_an_unsuitable_device_is_refused(carrier):
     with pytest.raises(Conflict, match="cannot be created"):
         parents.check_carrier(carrier, "yard", "eth9.10")
     parents.check_carrier(ETH, "yard", "eth0.10")
 
 
 @pytest.mark.parametrize("kind", ["macvlan", "ipvlan", "vlan"])
-def test_a_missing_feature_is_named_as_people_and_as_the_kernel_call_it(kind):
+def test_missing_kernel_feature_error_names_the_feature_and_its_module(kind):
     error = parents.missing_feature(kind)
     assert parents.FEATURES[kind] in error.what
     assert parents.MODULES[kind] in error.what
     assert ("-d macvlan" in error.hint) == (kind == "ipvlan")
 
 
-def test_a_carrier_that_is_missing_is_not_said_to_be_down():
+def test_missing_vlan_parent_is_reported_as_missing_instead_of_down():
     with pytest.raises(Conflict, match="created: eth9 does not exist"):
         parents.check_carrier(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
 
 
-def test_every_other_network_and_every_subnet_is_checked():
+def test_parent_is_checked_against_all_other_networks_and_subnets():
     others = OtherNetwork("red", "macvlan", "bridge"), OtherNetwork("green", "macvlan", "vepa")
     asked = ParentRequest(
         yard(subnets=("192.0.2.0/24", "fd00::/64")),

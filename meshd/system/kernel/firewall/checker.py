@@ -1,0 +1,53 @@
+"""Checks whether other programs' nftables chains block the traffic that a feature requires.
+
+Calls block, and raise KernelError.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from meshd.core.plan.host import remedies, verdicts
+from meshd.core.plan.host.traffic import RequiredTraffic
+from meshd.core.plan.objects import Chain
+from meshd.system.kernel.firewall import foreign
+
+
+class Blocker(NamedTuple):
+    """A base chain that drops or rejects required traffic."""
+
+    traffic: RequiredTraffic
+    table: foreign.Table
+    base: dict[str, Any]  # the chain in nft's JSON listing
+    rule: verdicts.Rule | None  # the blocking rule, or None for the chain's policy
+
+    @property
+    def chain(self) -> Chain:
+        """The base chain. The rule may be in a chain that this one calls."""
+        return foreign.chain_of(self.base)
+
+    def remedy(self, allow: remedies.Allow) -> remedies.Remedy:
+        """Return the commands that add an accept rule, for the program that manages the chain."""
+        return remedies.for_chain(self.chain, self.table.names, self.traffic.hook, allow)
+
+
+def find(firewalls: foreign.Firewalls, required: Sequence[RequiredTraffic]) -> Iterator[Blocker]:
+    """Yield a blocker for each chain and each kind of traffic that it blocks, ordered by chain."""
+    for hook in dict.fromkeys(traffic.hook for traffic in required):
+        for table, bases in firewalls.on(hook).items():
+            for base in bases:
+                for traffic in required:
+                    if blocker := check_chain(table, base, traffic):
+                        yield blocker
+
+
+def check_chain(table: foreign.Table, base: dict[str, Any], traffic: RequiredTraffic) -> Blocker | None:
+    """Return a blocker if one base chain refuses the traffic on all of its interfaces."""
+    if base["hook"] != traffic.hook or base["family"] not in ("inet", traffic.family):
+        return None
+    results = [
+        verdicts.judge(table.rules, base, packet, skip_undecidable=traffic.skip_undecidable)
+        for packet in traffic.packets()
+    ]
+    if any(verdict.accepted for verdict in results):
+        return None
+    return Blocker(traffic, table, base, results[0].rule)
