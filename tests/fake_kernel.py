@@ -8,7 +8,7 @@ import errno
 import msgspec
 
 from meshd.core.plan.changes import ops
-from meshd.core.plan.objects import Dump, FdbKey, Kernel, Link
+from meshd.core.plan.objects import Dump, Kernel, Link
 from meshd.errors import KernelError
 
 
@@ -149,7 +149,6 @@ class FakeKernel:
         self.refuse = {}
         self.foreign = []
         self.devices = {}
-        self._by_mac = ()
         self.openings, self.transit = FakeOpenings(), FakeTransit()
         self.barrier, self.routing = FakeBarrier(), FakeRouting()
 
@@ -165,19 +164,12 @@ class FakeKernel:
     def tables_of(self, ruleset):
         return self.tables.setdefault(ruleset.name, FakeTables())
 
-    def read_ahead(self, by_mac=()):
-        self._by_mac = by_mac
+    def read_ahead(self):
+        pass
 
     def dump(self, cluster_mark, firewall="", expected=()):
         self.dumps += 1
-        found, by_mac, self._by_mac = copy.deepcopy(self.state), self._by_mac, ()
-        found.fdb = {
-            key: target
-            for key, target in found.fdb.items()
-            if key.dev not in by_mac or FdbKey(key.dev, key.mac, "master") in found.fdb
-        }
-        foreign = [one for one in self.foreign if not (by_mac and one.what.endswith(" self"))]
-        return Dump(found, foreign, dict(self.devices))
+        return Dump(copy.deepcopy(self.state), list(self.foreign), dict(self.devices))
 
     def apply(self, todo, peers=None):
         self.log.append(list(todo))

@@ -10,7 +10,6 @@ from meshd.core.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Fi
 from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.rtnetlink import bymac
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import (
     ALIAS,
@@ -74,33 +73,6 @@ def test_rows_read_ahead_serve_one_dump_and_what_changes_meanwhile_is_told(host)
     host.call(trio.run, told)
     assert key in dump(host).ours.fdb, "as it was read"
     assert key not in dump(host).ours.fdb, "the next dump reads anew"
-
-
-@pytest.mark.parametrize("dst", ["192.0.2.9", "2001:db8::9"])
-def test_rows_asked_for_by_their_macs_are_those_of_the_list(netns, dst):
-    """More than one buffer and one send take; one row lacks in the device, one in the bridge."""
-    family = 6 if ":" in dst else 4
-    assert netns.call(program, 0, family) == []
-    macs = [b"\2\1" + number.to_bytes(4) for number in range(2 * bymac.ASKED_AT_ONCE + 50)]
-    ops = [PutFdb(FdbKey(VXLAN, one, "self"), FdbTarget(dst=ip(dst))) for one in macs[1:]]
-    ops += [PutFdb(FdbKey(VXLAN, one, "master"), FdbTarget()) for one in macs[:-1]]
-    with netns.call(Namespace) as netns.kernel:
-        assert netns.call(netns.kernel.apply, ops) == []
-        netns.run("bridge", "fdb", "add", "02:00:00:00:00:77", "dev", VETH, "master", "permanent")
-        listed = dump(netns)
-        netns.call(netns.kernel.read_ahead, {VXLAN})
-        asked = dump(netns)
-    del listed.ours.fdb[FdbKey(VXLAN, macs[-1], "self")]
-    assert len(listed.foreign) == 1
-    assert asked == listed
-
-
-def test_a_row_that_the_bridge_does_not_lead_to_is_missed_only_on_a_device_that_is_asked(host):
-    key = FdbKey(VXLAN, bytes((2, 1, 0, 0, 0, 9)), "self")
-    assert host.call(host.kernel.apply, [PutFdb(key, FdbTarget(dst=ip("192.0.2.9")))]) == []
-    for asked, seen in ((VXLAN, False), ("another", True)):
-        host.call(host.kernel.read_ahead, {asked})
-        assert (key in dump(host).ours.fdb) == seen
 
 
 def test_a_mac_that_moves_between_hosts_is_read_by_where_it_is(host):

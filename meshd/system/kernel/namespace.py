@@ -145,13 +145,12 @@ class Namespace:
         """Create the manager of a feature's nftables tables. This does not block."""
         return RulesetTables(ruleset, self._firewall)
 
-    def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
+    def read_ahead(self) -> None:
         """Start reading the FDB on another thread, for the next call of ``dump``.
 
-        Subscribe to kernel events (``watch``) first, so that no change is missed. ``by_mac`` names VXLAN
-        devices whose entries are looked up one MAC at a time instead of being dumped (rtnetlink/bymac.py).
+        Subscribe to kernel events (``watch``) first, so that no change is missed.
         """
-        self._prefetch = Prefetch(by_mac)
+        self._prefetch = Prefetch()
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return those that failed.

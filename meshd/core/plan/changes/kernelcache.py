@@ -32,8 +32,6 @@ from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import Attachment, EndpointId, NetworkId
 
-LARGE_ENDPOINTS = 20_000  # with fewer remote endpoints than this, dumping a VXLAN FDB takes under 0.2 s
-
 
 class KernelCache:
     """Computes the ops that bring this host's kernel to the desired state, and tracks their outcome."""
@@ -231,17 +229,6 @@ class KernelCache:
     def networks(self) -> set[NetworkId]:
         """Return the networks that have desired state on this host."""
         return set(self.desired.parts)
-
-    def large_vxlans(self) -> set[str]:
-        """Return the VXLAN devices whose FDB is so large that looking up each MAC is faster than a dump.
-
-        A device qualifies only if all its entries belong to remote endpoints. Each of its MACs is then in the
-        bridge's FDB too.
-        """
-        if self.failed or self._actual.unwanted.fdb:
-            return set()
-        parts = (part for part in self.desired.parts.values() if not (part.broadcast or part.has_services))
-        return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS}
 
     def inspect(
         self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump

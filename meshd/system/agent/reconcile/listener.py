@@ -37,21 +37,10 @@ class EventListener:
         # The latest event for each FDB or neighbour entry that another program has changed.
         self._changed_entries: dict[RowKey, EntryEvent] = {}
         self._events_lost = False
-        self._fdb_written = False  # whether another program may have written FDB entries
-        self._fdb_was_clean = False  # whether the comparison found no FDB entry of another program
 
     def comparison_began(self) -> None:
         """Forget the events that a new full comparison covers."""
-        self._events_lost = self._fdb_written = self._fdb_was_clean = False
-
-    def comparison_ended(self, *, fdb_is_clean: bool) -> None:
-        """Note whether the comparison has read the whole FDB and found no entry of another program."""
-        self._fdb_was_clean = fdb_is_clean
-
-    @property
-    def foreign_fdb_possible(self) -> bool:
-        """Whether meshd's devices may have FDB entries that another program wrote."""
-        return self._fdb_written or not self._fdb_was_clean
+        self._events_lost = False
 
     def take_changed_entries(self) -> dict[RowKey, EntryEvent]:
         """Return the FDB and neighbour entries that other programs have changed since the last call."""
@@ -69,7 +58,7 @@ class EventListener:
     def _handle_overrun(self, now: float) -> None:
         self._report(reports.PortsChanged(None))
         self._firewall_checks.request(now)
-        self._events_lost = self._fdb_written = True
+        self._events_lost = True
         self._report(reports.DevicesChanged())
         self._comparisons.request_after_overrun(now)
 
@@ -81,7 +70,6 @@ class EventListener:
             self._report(reports.PortsChanged({event.name}))
         if _affects_other_firewalls(event):
             self._firewall_checks.request(now)
-        self._fdb_written |= event.what == "fdb" and not event.mine
         foreign_device = event.what in ("link", "address") and not names.is_ours(event.name)
         if foreign_device:
             self._report(reports.DevicesChanged(event.name))

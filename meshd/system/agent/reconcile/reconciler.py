@@ -349,8 +349,7 @@ class Reconciler:
         while True:
             await self.settled()
             scheduled, view = self._changes.scheduled, self._view_with_attaches().frozen()
-            foreign_fdb = self._listener.foreign_fdb_possible
-            found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel(), foreign_fdb)
+            found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel())
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._forwarding.add_findings, found)
             await self.in_kernel_thread(self._writer.add_filter_findings, found)
@@ -460,7 +459,6 @@ class Reconciler:
         self.trouble, self._nft_error = result.error, result.nft_error
         if error := self.unusable_nft():
             log.warning("firewall rules cannot be loaded", error=error.words, hint=error.hint, seldom=True)
-        self._listener.comparison_ended(fdb_is_clean=result.fdb_is_clean)
         self._comparisons.end(trio.current_time(), result.cost_s)
         self._retry_failures()
         if result.repaired and not first:

@@ -67,7 +67,6 @@ class Comparison(msgspec.Struct):
     repaired: list[Op] = []  # the ops that undid other programs' changes
     repaired_extras: list[Named] = []  # the repaired objects that have no ops: rules, tc filters, the tunnel
     cut_off: list[str] = []  # the containers' devices that were deleted because they have no record
-    fdb_is_clean: bool = False  # whether the FDB was read, and has no entry of another program
     cost_s: float = 0.0  # CPU time
     error: KernelError | None = None
     nft_error: UnusableNftError | None = None  # the comparison is complete, but nft can load no rules
@@ -189,7 +188,6 @@ class KernelWriter:
         result.repaired_extras += self._rulesets.repair(rulesets, deletions=deletions)
         rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
         dump = self._namespace.dump(view.cluster, rules)
-        result.fdb_is_clean = not _about_fdb(dump.foreign)
         for name in protected:
             dump.ours.links.pop(name, None)
         ops, repairs = cache.compare(view, dump.ours, now, deletions=deletions, devices=dump.devices)
@@ -279,27 +277,15 @@ class KernelWriter:
         self._publish()
 
     # --- findings -------------------------------------------------------------------------------------------
-    def inspect(self, view: View, tunnel: Tunnel | None, foreign_fdb: bool) -> Findings:
-        """Compare the kernel with the desired state.
-
-        A VXLAN device with a large FDB is normally queried for each expected MAC, which takes less than half
-        as long as dumping the FDB. But such queries cannot find extra FDB entries. So the whole FDB is dumped
-        if another program may have added entries (``foreign_fdb``), or if the queries find a difference.
-        """
-        by_mac = set() if foreign_fdb else self._cache.large_vxlans()
-        found = self._findings(view, by_mac)
-        if by_mac and any(map(_about_fdb, found.values())):
-            found = self._findings(view, set())
+    def inspect(self, view: View, tunnel: Tunnel | None) -> Findings:
+        """Compare the kernel with the desired state, which is computed while another thread reads the FDB."""
+        self._namespace.read_ahead()
+        parts = desired_parts(view)
+        dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
+        found = self._cache.inspect(view, parts, dump)
         if tunnel is not None:
             found["missing"] += self._tunnels.findings(tunnel)
         return found
-
-    def _findings(self, view: View, by_mac: Set[str]) -> Findings:
-        """Compare the kernel with the desired state, which is computed while another thread reads the FDB."""
-        self._namespace.read_ahead(by_mac)
-        parts = desired_parts(view)
-        dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
-        return self._cache.inspect(view, parts, dump)
 
     def add_filter_findings(self, found: Findings) -> None:
         """Add the missing and stale tc filters to ``found``."""
@@ -317,7 +303,3 @@ class KernelWriter:
 def _changed_devices(ops: Iterable[Op]) -> Iterator[str]:
     """Yield the devices that may have lost their routes through these ops, or can only now get routes."""
     return (op.device for op in ops if isinstance(op, (PutLink, RenameLink, DelLink, DelAddr)))
-
-
-def _about_fdb(found: Iterable[Finding]) -> bool:
-    return any(finding.object == "fdb" for finding in found)

@@ -42,10 +42,11 @@ _LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mm
 
 
 class Receiver:
-    """Receives up to ``at_once`` datagrams per system call, each of at most ``size`` bytes."""
+    """Receives up to ``at_once`` datagrams per system call, each of at most BUFFER_BYTES."""
 
-    def __init__(self, fd: int, at_once: int = AT_ONCE, size: int = BUFFER_BYTES) -> None:
-        self._fd, self._size = fd, size
+    def __init__(self, fd: int, at_once: int = AT_ONCE) -> None:
+        self._fd = fd
+        size = BUFFER_BYTES
         self._buffer = ctypes.create_string_buffer(at_once * size)
         self._messages = (_Mmsghdr * at_once)()
         for number, message in enumerate(self._messages):
@@ -57,7 +58,8 @@ class Receiver:
 
         Raises OSError if receiving fails, or if a datagram is larger than its buffer.
         """
-        messages, size = self._messages, self._size
+        messages = self._messages
+        size = BUFFER_BYTES
         # With MSG_TRUNC, the kernel reports a datagram's real length even if it was truncated.
         flags = socket.MSG_DONTWAIT | socket.MSG_TRUNC
         while (count := _libc.recvmmsg(self._fd, messages, len(messages), flags, None)) > 0:

@@ -48,7 +48,6 @@ _APPEND = frames.REQUEST | frames.CREATE | frames.APPEND
 NDMSG = struct.Struct("=BxxxiHBB")  # family, ifindex, state, flags, type
 _ROW = struct.Struct("=IHHIIBxxxiHBB")  # struct nlmsghdr, followed by the fields of NDMSG
 _ROW_BYTES = _ROW.size
-FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
 FDB_MAC_AT = NEIGH_IP_AT = _ROW_BYTES + ATTRIBUTE_BYTES
 FDB_DST_AT = FDB_MAC_AT + 8 + ATTRIBUTE_BYTES

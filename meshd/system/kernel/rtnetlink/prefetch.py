@@ -7,34 +7,30 @@ so that changes during the dump are not missed.
 
 import queue
 import threading
-from collections.abc import Iterator, Set
+from collections.abc import Iterator
 from contextlib import closing
 
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import mmsg, netlink
-from meshd.system.kernel.rtnetlink import bymac, neighbours
+from meshd.system.kernel.rtnetlink import neighbours
 
 READING = "reading the FDB entries of bridges and VXLAN devices"
 BROKE_OFF = "the dump ended early"
 
 
 class Prefetch:
-    """An FDB dump that starts on construction, in the current namespace.
+    """An FDB dump that starts on construction, in the current namespace."""
 
-    The VXLAN devices in ``by_mac`` are not dumped but queried one MAC at a time, which is faster (bymac.py).
-    """
-
-    def __init__(self, by_mac: Set[str] = frozenset()) -> None:
+    def __init__(self) -> None:
         self._read: queue.SimpleQueue[bytes | KernelError | None] = queue.SimpleQueue()
-        source = bymac.read(by_mac) if by_mac else _dump_fdb()
-        self._thread = threading.Thread(target=self._run, args=(source,), name="rows ahead", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="rows ahead", daemon=True)
         self._thread.start()
 
-    def _run(self, source: Iterator[bytes]) -> None:
+    def _run(self) -> None:
         end: KernelError | None = KernelError(READING, words=BROKE_OFF)
         try:
-            for chunk in source:
+            for chunk in _dump_fdb():
                 self._read.put(chunk)
             end = None
         except (OSError, KernelError) as error:

@@ -7,9 +7,8 @@ from msgspec.structs import replace
 
 from meshd.config import RECONCILE_S
 from meshd.core.plan import names
-from meshd.core.plan.changes import kernelcache
 from meshd.core.plan.changes.rowevents import EntryEvent
-from meshd.core.plan.objects import FdbKey, FdbTarget, Finding
+from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.core.plan.tunnel import ROUTES, UNREACHABLE
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
@@ -271,67 +270,7 @@ async def test_who_waits_for_a_change_is_not_let_go_by_the_end_of_the_one_before
     assert (rig.right(), trio.current_time()) == (True, 4)
 
 
-@pytest.fixture
-def asked(rig, monkeypatch):
-    """Every network counts as large. For each reading of the kernel: the devices that were asked by MAC."""
-    monkeypatch.setattr(kernelcache, "LARGE_ENDPOINTS", 1)
-    asked, read_ahead = [], rig.kernel.read_ahead
-    rig.kernel.read_ahead = lambda by_mac: (asked.append(by_mac), read_ahead(by_mac))
-    return asked
-
-
-async def test_a_large_vxlan_device_is_asked_for_its_rows(rig, asked, monkeypatch, autojump_clock):
-    assert await rig.reconciler.diff() == NOTHING
-    monkeypatch.setattr(kernelcache, "LARGE_ENDPOINTS", 100)
-    assert await rig.reconciler.diff() == NOTHING
-    assert asked == [{names.vxlan(BLUE)}, set()]
-
-
-async def test_a_device_with_rows_for_all_is_listed(rig, asked, autojump_clock):
-    rig.world.networks[BLUE] = replace(rig.world.networks[BLUE], broadcast=True)
-    await rig.change(BLUE)
-    assert (await rig.reconciler.diff(), asked) == (NOTHING, [set()])
-
-
-async def test_where_a_row_differs_the_list_says_which(rig, asked, autojump_clock):
-    key = next(key for key in rig.kernel.state.fdb if key.where == "self")
-    del rig.kernel.state.fdb[replace(key, where="master")]
-    (missing,) = (await rig.reconciler.diff())["missing"]
-    assert missing.what.endswith("master")
-
-
-@pytest.mark.parametrize("event", [Overrun(), KernelEvent("fdb", 7, names.vxlan(BLUE))])
-async def test_rows_of_others_are_shown_from_their_event_until_they_are_gone(
-    rig, asked, event, autojump_clock
-):
-    rig.kernel.foreign = foreign = [Finding("fdb", "02:00:00:00:00:77 dev mv11111111 self", "not ours")]
-    rig.event(event)
-    await trio.testing.wait_all_tasks_blocked()
-    assert (await rig.reconciler.diff())["foreign"] == foreign
-    await trio.sleep(2 * RECONCILE_S)
-    assert (await rig.reconciler.diff())["foreign"] == foreign
-    rig.kernel.foreign = []
-    await trio.sleep(2 * RECONCILE_S)
-    assert (await rig.reconciler.diff(), asked) == (NOTHING, [set(), set(), {names.vxlan(BLUE)}])
-
-
-async def test_rows_of_others_are_shown_also_while_a_comparison_is_under_way(rig, asked, autojump_clock):
-    rig.kernel.foreign = foreign = [Finding("fdb", "02:00:00:00:00:77 dev mv11111111 self", "not ours")]
-    at_once = rig.reconciler.in_kernel_thread
-
-    async def slowly(*work):
-        await trio.sleep(2)
-        return await at_once(*work)
-
-    rig.reconciler.in_kernel_thread = slowly
-    rig.event(KernelEvent("fdb", 7, names.vxlan(BLUE)))
-    await trio.sleep(1)
-    assert (await rig.reconciler.diff())["foreign"] == foreign
-
-
-async def test_a_row_that_may_not_be_deleted_yet_is_shown_without_its_row_in_the_bridge(
-    rig, asked, autojump_clock
-):
+async def test_a_row_that_may_not_be_deleted_yet_is_shown_without_its_row_in_the_bridge(rig, autojump_clock):
     rig.allowed = False
     rig.kernel.state.fdb[FdbKey(names.vxlan(BLUE), b"\2" * 6, "self")] = FdbTarget(dst=bytes(4))
     await trio.sleep(2 * RECONCILE_S)
