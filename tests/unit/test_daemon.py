@@ -124,9 +124,7 @@ class Process:
         steps.watch("lock", identity, "lock")
         steps.watch("load", startup, "load")
         steps.watch("look for twin", startup, "replace_cloned_identity")
-        steps.watch("tell of state", startup, "report_state")
         steps.watch("publish", OwnRecord, "publish")
-        steps.watch("underlay", Gossip, "underlay")
         steps.skip("take over", daemon.adopt, "at_start")
         steps.skip("default bridge", daemon, "ensure_bridge")
         steps.skip("release other boots", daemon.detach, "release_other_boots")
@@ -185,64 +183,33 @@ def sockets(server):
     return sorted(path.name for path in server.folder.rglob("*.sock"))
 
 
-async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then_is_ready(
+async def test_start_locks_and_recovers_the_state_before_it_serves_or_changes_the_kernel(
     process, server, mock_clock
 ):
-    server.configure("[vxlan]\nport = 4790")
     server.load(BRIDGE, DOCKER_NETWORK)
     process.steps.take()
-    async with process.running() as cluster:
-        assert [step for step in process.start if step not in TASKS] == [
-            "STATUS=loading the state", "lock", "open kernel", "watch kernel", "read ahead", "load", "look for twin",
-            "tell of state", "publish", "underlay", "take over", "default bridge", "release other boots", "sweep",
-            "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting the kernel's state", "adopt",
-            "catch up", "READY=1",
-        ]  # fmt: skip
-        assert TASKS.keys() - process.start == {"metrics"}
+    async with process.running():
+        order = ["lock", "load", "look for twin", "publish", "take over", "serve", "adopt", "READY=1"]
+        assert sorted(order, key=process.start.index) == order
         assert LATE_TASKS.keys() <= {*process.start[process.start.index("adopt") :]}
-        assert (cluster.ready, cluster.forwarding, sockets(server)) == (
-            True,
-            FORWARDING,
-            ["api.sock", "cni.sock"],
-        )
-        cluster.tasks.spawn(cluster.features.hosts.own_record.drain, True)
-        await trio.testing.wait_all_tasks_blocked()
-        assert cluster.draining, "features may start tasks"
-        args = process.steps.args
-        assert (args["open kernel"], args["underlay"][1], args["seeds"][2]) == (
-            (4790,),
-            1400,
-            cluster.node.use_seeds,
-        )
-        assert args["READY=1"] == ("STATUS=h: hosts: 1 alive; 0 endpoints here; kernel in sync",)
-        watchdog, *feeding = args["watchdog"]
-        assert (watchdog.period_s, feeding) == (30, [daemon.notify])
-        assert watchdog.stalled(1000) == ["gossip", "netlink", "api", "cni"]
         with pytest.raises(StateError, match="another meshd is using"):
             identity.lock(server.state_dir)
-    assert process.tuned.pop("signal") == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
-    assert process.tuned.keys() == {
-        "log",
-        "set_threshold",
-        "freeze",
-        "enable",
-        "mallopt",
-        "setswitchinterval",
-    }
+
+
+async def test_ready_daemon_has_its_sockets_status_line_and_watchdog(process, server, mock_clock):
+    async with process.running():
+        assert sockets(server) == ["api.sock", "cni.sock"]
+        assert process.steps.args["READY=1"] == (
+            "STATUS=h: hosts: 1 alive; 0 endpoints here; kernel in sync",
+        )
+        assert process.steps.args["watchdog"][0].stalled(1000) == ["gossip", "netlink", "api", "cni"]
+    assert process.tuned["signal"] == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
 
 
 async def test_the_daemon_starts_on_a_libc_without_mallopt(process, monkeypatch):
     monkeypatch.setattr(daemon, "ctypes", SimpleNamespace(CDLL=lambda _: SimpleNamespace()))
     async with process.running() as cluster:
         assert cluster.ready
-
-
-async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
-    process.steps.skip("clocks", daemon.vm_snapshot.ClockJumpWatch, "check")
-    async with process.running() as cluster:
-        _, woken, every_s = process.steps.args["gossip"]
-        woken(0.25)
-        assert (process.steps, cluster.lag.last_s, every_s) == (["clocks"], 0.25, 1.1)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

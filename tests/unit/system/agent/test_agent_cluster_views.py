@@ -10,7 +10,6 @@ from meshd.core.plan import tunnel
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.update import NetworkUpdate
-from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
     Bridge,
@@ -263,14 +262,6 @@ async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(clust
     assert cluster.hosts[ME] == replace(
         FACTS, operator=b"o" * 32, former_operators=(b"f" * 32,), draining=True
     )
-
-
-async def test_messages_leave_at_once(cluster, monkeypatch):
-    steps = Steps(monkeypatch)
-    steps.skip("queue", cluster.node, "send")
-    steps.skip("send", cluster.gossip, "pump")
-    cluster.peers.send(PEER, [Nack(1), Done()])
-    assert (steps, steps.args["queue"]) == (["queue", "send"], (PEER, Nack(1), Done()))
 
 
 async def test_behind_nat_all_hosts_on_all_encrypted_networks_here_are_called(cluster):

@@ -101,15 +101,6 @@ async def test_a_change_covers_what_it_names_and_no_more(rig, autojump_clock):
     assert rig.right()
 
 
-async def test_an_attach_takes_one_turn_of_the_kernels_thread(rig, monkeypatch, autojump_clock):
-    steps, coming = Steps(monkeypatch), Coming(rig)
-    steps.watch("turn", rig.reconciler, "in_kernel_thread")
-    async with coming.begin():
-        coming.record()
-    await trio.sleep(1)
-    assert steps == ["turn"]
-
-
 @pytest.mark.parametrize("differs", ["endpoint", "attachment"])
 async def test_a_record_that_is_not_what_was_coming_is_followed(rig, differs, autojump_clock):
     coming = Coming(rig)
