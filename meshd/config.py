@@ -46,10 +46,7 @@ ARRAY_MAX = 1024  # maximum length of any array in a message, such as a list of 
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-# How often a host resends a grant to a confirmer (a host that must store the grant before it is used). The
-# interval allows for a few round trips and two fdatasyncs.
-HOLD_RETRY_S = 0.5
-# The maximum number of grants in one request to a confirmer. Each grant's record adds 150 bytes.
+# The maximum number of grants in one Hold message. Each grant's record adds 150 bytes.
 HOLD_IDS_MAX = 16
 COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0

@@ -121,7 +121,6 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         cluster.tasks.start(nursery)
         nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
-        nursery.start_soon(features.addresses.confirmations.run, cluster)
         nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.peers.streams.serve)
         await _unless_disk_fails(features.hosts.own_record.publish, facts)
@@ -190,8 +189,6 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
                 await undo()
             await cluster.reconciler.remove_rulesets()
         else:
-            for prepare in cluster.hooks.on_stop:
-                await prepare()
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 

@@ -84,6 +84,12 @@ class Unavailable(MeshdError):
     code = "unavailable"
 
 
+class OldVersion(Unavailable):
+    """The request must wait until all members are upgraded. Nothing was changed."""
+
+    code = "old-version"
+
+
 class Forbidden(MeshdError):
     """The caller may not do this. Nothing was changed."""
 

@@ -191,11 +191,10 @@ class SubnetAsk(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Asks a confirmer whether it has these grants on disk and knows no conflicting grant.
+    """Asks a host whether it has these grants on disk and knows no conflicting grant.
 
-    A confirmer is a host that must store a grant before the new owner may use the addresses. The owner also
-    sends the grants' records, in a News message. The confirmer answers Held once both conditions are true,
-    and otherwise stays silent (state/addresses/confirm.py).
+    A host asks this before it leaves or appoints a successor, and sends the grants' records along in a News
+    message. The receiver answers Held once both conditions are true, and otherwise stays silent.
     """
 
     grants: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=HOLD_IDS_MAX)]

@@ -128,7 +128,7 @@ class Kind(enum.IntEnum):
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
     LOCAL_BRIDGE = 35  # a LAN bridge that an operator created, and the NICs that are its ports
     DOCKER_NETWORK = 36  # id: hash of Docker's network id; maps a Docker network to a meshd network
-    # Marks a grant to this host as usable, because every confirmer has stored it. id: grant id.
+    # Marks a grant to this host as usable; only earlier meshd versions write it. id: grant id.
     CONFIRMED = 37
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; marks a grant by which this host took over a forgotten host's block
@@ -744,7 +744,7 @@ class Takeover(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Confirmed(Extensible, frozen=True, array_like=True, gc=False):
-    """Marks a grant to this host as usable, because all its confirmers have it on disk. Host-local."""
+    """Marks a grant to this host as usable. Only earlier versions write and use it."""
 
     network: Id16
 

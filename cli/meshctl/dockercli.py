@@ -23,7 +23,7 @@ UNREACHABLE = ("Cannot connect to the Docker daemon", "failed to connect to the 
 
 def check_dns(client: Client) -> None:
     """Print a note if Docker's containers may not resolve the cluster's names."""
-    with contextlib.suppress(Failed):  # an earlier daemon lacks the route
+    with contextlib.suppress(Failed):  # the note is optional
         found = client.get("docker", "dns")
         if found.get("problem"):
             note(found["problem"])

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Invalid, NotFound
+from meshctl.errors import NotFound
 from meshctl.namespaces import evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
 from meshctl.table import escaped
@@ -171,21 +171,14 @@ def _trace(
     asked: Json = {"from": source, "to": target}
     ends = client.get("trace", **asked)
     asked |= {"port": port or ends.get("port") or 0} | ({"udp": True} if udp else {})
-    # An older daemon omits "behind", and rejects the query field "port".
-    if "behind" in ends and asked["port"] and not udp and not ends["target"]["id"]:
+    if asked["port"] and not udp and not ends["target"]["id"]:
         ends = client.get("trace", **asked)
     if ends.get("replicas") and ends["target"]["id"]:
         asked |= {"from": ends["source"]["id"], "to": ends["target"]["id"]}
     if ends.get("watch_s"):
         return ends, None, _watch_client(client, ends, asked | {"inside": evidence.sockets_behind(ends)})
     with evidence.collected(ends, asked["port"], udp=udp) as fields:
-        try:
-            found = client.post("trace", body=asked | fields)[1]
-        except Invalid:
-            # An older daemon, which still runs after an upgrade, rejects this field.
-            if not fields.get("reply", {}).pop("ignored", False):
-                raise
-            found = client.post("trace", body=asked | fields)[1]
+        found = client.post("trace", body=asked | fields)[1]
         return ends, fields.get("reply"), found
 
 

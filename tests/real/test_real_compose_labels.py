@@ -221,8 +221,7 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
             second = Project(there, "shop").up(PUBLIC)
             until("the earlier version creates the service", lambda: backends(here) == ["shop"])
             first = Project(here, "shop").up(PUBLIC)
-            Project(here, "blog").up("blog 80")
-            until("the service is adopted", lambda: service(here)["follows_label"] and backends(here, "blog"))
+            until("the service is adopted", lambda: service(here)["follows_label"])
             assert backends(here) == ["shop"] * 2
 
             first.up("80")
@@ -232,7 +231,6 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
             assert service(here)["published"]
             second.up("80")
             until("the port is closed", lambda: answers(here) == answers(there) == {"none"})
-            until("the blog is no backend", lambda: backends(there) == ["shop"] * 2)
         finally:
             run(there, None)
 

@@ -7,6 +7,7 @@ tests/lab/cluster/test_lab_versions.py.
 
 import itertools
 import json
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -20,13 +21,13 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
+from tests.support.advice import NOTICED_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PREVIOUS = "5d646a5f"
 """CI tests the upgrade from this release and the rollback to it, without the Debian package."""
-ROLLBACKS = ("ffeedbf2", PREVIOUS)
-RELEASES = ("564cdd5", "a2fc07c", "a8b0113", *ROLLBACKS)
+RELEASES = ("564cdd5", "a2fc07c", "a8b0113", "ffeedbf2", PREVIOUS)
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -124,6 +125,16 @@ def kept(hosts: Sequence[Host]) -> dict[str, list[list[Any]]]:
     return {host.name: [[said[key] for key in keys] for said in host.get("endpoints")] for host in hosts}
 
 
+def wait_for_version_alarm(host: Host, old: Sequence[Host]) -> None:
+    """Wait until ``host`` names exactly the hosts ``old`` as too old."""
+
+    def named() -> list[str]:
+        alarms = [line for line in host.status()["health"] if "a version of meshd before" in line]
+        return re.findall(r"host\d+", "".join(alarms))
+
+    wait_for("the alarm about old versions", NOTICED_S, lambda: named() == [each.name for each in old])
+
+
 def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packet(
     lab: Lab, released: Released
 ) -> None:
@@ -139,7 +150,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
         runtimes[host.name].add("pod", f"/run/netns/{lab.container(f'pod-{host.number}')}")
     agree(hosts)
     networks = {*NETWORKS}
-    back = [("back", released.package)] if released.commit in ROLLBACKS else []
+    back = [("back", released.package)] if released.commit == PREVIOUS else []
     for step, package in (("up", None), *back):
         for number, host in enumerate(hosts):
             before = kept(hosts)
@@ -148,6 +159,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
                 host.start(package)
                 agree(hosts)
             assert kept(hosts) == before
+            wait_for_version_alarm(hosts[0], hosts[number + 1 :] if released.commit != PREVIOUS else [])
             for each in containers.values():
                 no_ping_is_lost([*itertools.permutations(each, 2)])
             runtimes[host.name].check("pod")
@@ -192,7 +204,7 @@ def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_pac
     try:
         form(lan, old)
         first, second = lan.hosts
-        for package in (new, old) if commit in ROLLBACKS else (new,):
+        for package in (new, old) if commit == PREVIOUS else (new,):
             # a `meshctl run` of the version before ends its endpoint though its files were replaced
             with pinged(second, first):
                 for host in lan.hosts:

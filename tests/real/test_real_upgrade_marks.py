@@ -1,13 +1,12 @@
-"""The previous release uses other packet marks. An upgrade and a rollback lose no packet and leave no active rule."""
+"""Services and policy lose no packet in an upgrade or a rollback, which also leaves no stray routing rule.
 
-import shutil
+Release ffeedbf2 uses other packet marks. A host can return to it only through the previous release."""
+
 import threading
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import pytest
 
-import meshd
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
@@ -30,6 +29,10 @@ STRICT_FIREWALL = """table inet site {
         oifname { "lo", "eth0" } accept; meta l4proto ipv6-icmp accept
     }
 }"""
+
+
+PREVIOUS = "5d646a5f"
+OTHER_MARKS = "ffeedbf2"
 
 
 @pytest.fixture
@@ -82,6 +85,20 @@ def swap(host, package, calls, is_done):
         wait_for("the other version's rules to be replaced", NOTICED_S, is_done)
 
 
+def roll_back_and_upgrade(lab, host, calls, has_other_marks):
+    """Go to the previous release and back, and then upgrade directly from the release before it."""
+    before = rules(host)
+    with released_package(lab, PREVIOUS) as previous:
+        swap(host, previous, calls, lambda: True)
+        swap(host, None, calls, lambda: rules(host) == before)
+        swap(host, previous, calls, lambda: True)
+        host.stop()
+    with released_package(lab, OTHER_MARKS) as older:
+        swap(host, older, calls, has_other_marks)
+        for _ in range(2):  # an upgrade, and a plain restart
+            swap(host, None, calls, lambda: rules(host) == before)
+
+
 def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
     host, lan, calls = lab.hosts[1], wires.lan_namespace(lab.id), []
     set_br_netfilter(lab, False)
@@ -101,12 +118,7 @@ def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
         return (now.count("fwmark"), now.count("all fwmark"), now.count("default dev mo")) == (10, 10, 10)
 
     wait_for("the rules", NOTICED_S, lambda: str(rules(host)).count("fwmark") == 20)
-    before = rules(host)
-    swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, has_only_the_releases_rules)
-    nodes = ("nft", "list", "set", "bridge", "meshd_policy", "m_nodes4")
-    wait_for("the extension to be turned off", NOTICED_S, lambda: "elements" not in host.run(*nodes).stdout)
-    for _ in range(2):  # an upgrade, and a plain restart
-        swap(host, None, calls, lambda: rules(host) == before)
+    roll_back_and_upgrade(lab, host, calls, has_only_the_releases_rules)
 
 
 def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
@@ -120,31 +132,4 @@ def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
     for name in ("near", "far"):
         stack.enter_context(closing(Server(pods[name].ns, name)))
         calls += [(pods["client"].ns, ip, 8000) for ip in pods[name].service_ips]
-    before = rules(host)
-    earlier = [each for each in before if each != "table bridge meshd_kubeproxy"]
-    swap(host, stack.enter_context(released_package(lab, "ffeedbf2")), calls, lambda: rules(host) == earlier)
-    swap(host, None, calls, lambda: rules(host) == before)
-
-
-def test_an_installers_rollback_leaves_no_rule_ahead_of_a_vpns(lab, stack):
-    def early():
-        return [each for each in rules(host) if each.startswith("51:")]
-
-    host, package = lab.hosts[0], stack.enter_context(released_package(lab, "ffeedbf2"))
-    older = package.rename(package.with_name("older"))
-    host.stop()
-    host.start(shutil.copytree(Path(meshd.__file__).parent, package))
-    host.json("network", "create", "closed", "--internal")
-    host.json("attach", "closed", "--netns", f"/run/netns/{lab.container('web')}", "--name", "web")
-    host.json("service", "create", "closed", "web", "--port", "80")
-    sh(host.ns, "ip rule add priority 52 not fwmark 51820 table 51820")
-    wait_for("the copies", NOTICED_S, early)
-    host.stop()
-    assert early(), "a restart keeps them"
-    host.start(package)
-    host.wait_in_sync()
-    for each in package.rglob("*.py"):
-        each.unlink()
-    shutil.copytree(older, package, dirs_exist_ok=True)
-    host.stop()
-    assert early() == []
+    roll_back_and_upgrade(lab, host, calls, lambda: "table bridge meshd_kubeproxy" not in rules(host))

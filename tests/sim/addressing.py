@@ -1,17 +1,17 @@
 """One network's addresses in a simulated cluster: what daemons do to attach, grant and take over.
 
 The decisions are the product's. Only the requests between hosts are simplified: they succeed at once if the two
-hosts can reach each other. A ``released`` host follows the rules of the version before the feature "grants".
+hosts can reach each other.
 """
 
 from meshd.core.node import takeover
-from meshd.core.state.addresses import blocks, confirm
+from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import NeedBlock, choose
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
 from meshd.errors import MeshdError
-from meshd.model import Confirmed, Endpoint, Item, Kind, Network, Subnet, Version
+from meshd.model import Endpoint, Item, Kind, Network, Subnet, Version
 
 NET = b"N" * 16
 SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]
@@ -22,7 +22,6 @@ class Addressing:
         self.world = world
         self.containers = []  # (host, index) of those that run
         self.takeovers = []  # (heir, grant, the members that the heir counted)
-        self._forgotten = {}  # node -> the forgotten hosts that it knows, and since when
         ids = [host.id for host in world.hosts]
         first = blocks.genesis(NET, SPACE.size, creator.id, ids)
         self.commit(creator, [first, *blocks.distribute_initial_blocks(first, SPACE, ids)])
@@ -35,7 +34,6 @@ class Addressing:
         book = GrantBook()
         for item in host.store.all(Kind.GRANT):
             book.add(item)
-        book.confirmed = {item.id for item in host.store.all(Kind.CONFIRMED)}
         book.provisional = {item.id for item in host.store.all(Kind.TAKEOVER)}
         return book
 
@@ -53,7 +51,7 @@ class Addressing:
         return not (forgotten or node.sync_status.recovering)
 
     def grants(self, host):
-        return self.allocates(host) and (host.released or not host.node.freshness.waiting_for(self.world.now))
+        return self.allocates(host) and not host.node.freshness.waiting_for(self.world.now)
 
     def reached(self, host):
         """Return the hosts that answer ``host``, by id."""
@@ -64,23 +62,6 @@ class Addressing:
             if other.id in alive and self.world._answers(host, other) and self.world._answers(other, host)
         }
 
-    def confirm(self, host):
-        """Ask the confirmers of the host's new blocks, and return its book."""
-        book, members, reached = self.book(host), host.node.swim.members, self.reached(host)
-        gone = members.keys() - {host.id, *(member.id for member in host.node.others())}
-        excused = gone if host.released else confirm.exempt_hosts(members.values(), gone)
-        waiting = confirm.ConfirmationTracker(host.id, book)
-        for key, _ in book.held_by(NET, host.id):
-            waiting.watch(key)
-        for confirmer, keys in waiting.due(self.world.now, reached, excused).items():
-            other = reached[confirmer]
-            self.commit(other, [host.store.get(Kind.GRANT, key) for key in keys])
-            if self.allocates(other):
-                waiting.heard(confirmer, filter(self.book(other).is_uncontested, keys))
-        done = waiting.take_confirmed(excused)
-        self.commit(host, [Item(Kind.CONFIRMED, key, Version(0, 0, host.id), Confirmed(NET)) for key in done])
-        return book
-
     def attach(self, host, want=None, donors=None):
         """Start a container, and return its index, or None if the host gets no address."""
         reached = {
@@ -89,7 +70,7 @@ class Addressing:
         tried = {owner for owner, _ in self.book(host).blocks(NET)} - reached.keys() | {host.id}
         for _ in range(len(reached) + 1 if self.allocates(host) else 0):
             try:
-                book, usage = self.confirm(host), self.usage(host)
+                book, usage = self.book(host), self.usage(host)
                 index = choose(SPACE, book, usage, host.id, self.world.now, want=want, tried=tried)
             except NeedBlock as need:
                 tried.add(need.owners[0])
@@ -107,9 +88,7 @@ class Addressing:
             return
         busy = self.usage(owner).of(NET).busy(self.world.now)
         try:
-            given = blocks.transfer(
-                self.confirm(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2
-            )
+            given = blocks.transfer(self.book(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2)
         except MeshdError:
             return
         self.commit(owner, given)
@@ -130,9 +109,7 @@ class Addressing:
         if not self.allocates(host) or not node.in_sync(self.world.now):
             return
         records = takeover.due(node, self.book(host), [NET])
-        if records and (
-            self._agreed_with_one(host) if host.released else not node.uncompared_members(self.world.now)
-        ):
+        if records and not node.uncompared_members(self.world.now):
             counted = {member.id for member in node.others()}
             self.takeovers += [(host, item.body, counted) for item in records if item.kind == Kind.GRANT]
             self.commit(host, records)
@@ -141,13 +118,6 @@ class Addressing:
         for key in marks:
             host.store.drop(key)
         self.world._drain(host)
-
-    def _agreed_with_one(self, host):
-        """The released rule: one comparison since the last `forget` is enough."""
-        node, known = host.node, {item.id for item in host.store.all(Kind.FORGOTTEN)}
-        if self._forgotten.get(node, (None,))[0] != known:
-            self._forgotten[node] = known, self.world.now
-        return node.agreed_at > self._forgotten[node][1] or not self.reached(host)
 
     def duplicates(self):
         indices = [index for _, index in self.containers]

@@ -1,6 +1,6 @@
 """A host that reaches an owner of free addresses gets one, and no address is assigned twice.
 
-The histories have partitions, hosts that are off, new hosts, restored disks and hosts of the released version.
+The histories have partitions, hosts that are off, new hosts and restored disks.
 They stay within the limits that docs/internals/addresses.md states; the steps say how."""
 
 import pytest
@@ -9,7 +9,6 @@ from world import World, cluster
 
 from meshd.core.node import Node
 from meshd.core.node.freshness import Freshness
-from meshd.core.state.addresses import confirm
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.store import Store
 from meshd.model import Forgotten, Item, Kind, Rank, Version
@@ -49,7 +48,7 @@ class History:
         self.world = world = World(seed)
         self.random = world.random
         for _ in range(4):
-            world.add().released = seed % 3 == 0 and self.random.random() < 0.6
+            world.add()
         world.run_until(lambda: len(world.running()) == 4 and world.all_alive() and world.converged(), 30)
         self.addresses = Addressing(world, world.hosts[0])
         self.forgotten = []
@@ -63,7 +62,7 @@ class History:
     def run(self, steps):
         choices = [
             self.attach, self.attach, self.attach, self.attach_fixed, self.join, self.partition, self.isolate,
-            self.switch_off, self.switch_on, self.forget, self.back_up, self.restore, self.upgrade,
+            self.switch_off, self.switch_on, self.forget, self.back_up, self.restore, self.restart,
             self.grant_and_die,
         ]  # fmt: skip
         for _ in range(steps):
@@ -197,27 +196,16 @@ class History:
         reboot(self.world, host, self.backups[host])
         self.join(host)
 
-    def upgrade(self, host):
-        host.released = False
+    def restart(self, host):
         self.world.crash(host)
         self.world.boot(host, seeds=())
 
 
-@pytest.mark.long
-@pytest.mark.seeds(2)
 def test_addresses_stay_available_and_unique_under_random_faults(seed):
     History(seed).run(STEPS)
 
 
-def test_addresses_are_available_and_unique_beside_hosts_of_the_released_version():
-    History(3).run(STEPS)  # every third seed has such hosts
-
-
 WITHOUT = {
-    "grants that need no confirmer": (confirm, "exempt_hosts", lambda members, gone: gone, "refused"),
-    "confirmers beside a released host": (
-        confirm, "exempt_hosts", lambda members, gone: {member.id for member in members}, "duplicate",
-    ),
     "the heir's comparison with all members": (Node, "uncompared_members", lambda self, now: [], "duplicate"),
     "the check after a reboot": (Freshness, "require_comparison", lambda self, now: None, "duplicate"),
 }  # fmt: skip
@@ -253,22 +241,6 @@ def test_new_host_gets_addresses_from_the_only_running_host(three):
         donor = join(world, donor)
         assert addresses.attach(donor) is not None
     assert addresses.book(donor).owned(NET, donor.id)[0].depth == 3
-
-
-def test_a_block_waits_for_a_released_host_that_is_off_until_that_host_is_upgraded(three):
-    world, addresses = three
-    old = world.hosts[2]
-    old.released = True
-    reboot(world, old)
-    world.run(1)
-    world.crash(old)
-    new = join(world, world.hosts[0])
-    assert addresses.attach(new) is None
-    old.released = False
-    reboot(world, old)
-    world.run(3)
-    world.crash(old)
-    assert addresses.attach(new) is not None
 
 
 def test_block_takeover_waits_for_an_offline_host_and_preserves_its_unseen_grant(three):

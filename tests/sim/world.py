@@ -59,7 +59,7 @@ class Host:
         self.ring = RING
         self.operator = OPERATORS_KEY
         self.former = ()
-        self.released = False  # whether it announces no features, as the released version does
+        self.released = False  # whether it runs a release without NAT support (nat.py)
         self.node = None
         self.boots = 0
         self.armed = math.inf
@@ -104,10 +104,7 @@ class World:
         session = self.random.randbytes(16)
         at = host.address
         keys = {"key": hostkeys.public_key(host.secret), "signer": Signer(host.secret).public}
-        features = () if host.released else ("grants",)
-        return MemberFacts(
-            f"host{host.n}", at.packed, at.port, session, **keys, features=features, rest=newer
-        )
+        return MemberFacts(f"host{host.n}", at.packed, at.port, session, **keys, rest=newer)
 
     def boot(self, host, seeds=(0,), facts=None):
         facts = facts or self.facts(host)

@@ -4,7 +4,6 @@ import base64
 
 from msgspec.structs import replace
 
-from meshd.core.state.capabilities import SUPPORTED
 from meshd.features.policy.explain import judging
 from meshd.model import Rank
 from tests.support.api_site import Site
@@ -19,8 +18,6 @@ class PolicySite(Site):
         for host in self.world.hosts:
             host.kernel.lan = FakeLan(host)
             host.kernel.forget_udp_flows = lambda *_: None
-            for id_, member in [*host.members.items()]:
-                host.knows(id_, Rank.ALIVE, replace(member.facts, features=SUPPORTED))
 
     async def ok(self, method, path, body=None):
         status, answer = await self.ask(method, f"/v1/{path}", body)
@@ -65,10 +62,10 @@ class PolicySite(Site):
     async def export(self):
         return (await self.ok("GET", "export"))["toml"]
 
-    def roll_back(self, host, rank=Rank.ALIVE):
+    def roll_back(self, host):
         """Make host1 see another host run a version without optional features."""
         other = self.world.hosts[host].me
-        self.cluster.knows(other, rank, replace(self.cluster.members[other].facts, features=()))
+        self.cluster.knows(other, Rank.ALIVE, replace(self.cluster.members[other].facts, features=()))
 
 
 def file(content, **flags):

@@ -2,9 +2,7 @@
 
 import trio
 
-from meshd.core.state.addresses.confirm import exempt_hosts
 from meshd.features.addresses.answers import grant_or_refuse
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.hosts import queries
 from meshd.features.networks.grant_requests import GrantRequests
@@ -67,24 +65,6 @@ class InstantAsks(GrantRequests):
         await self.of.writer.commit(answer.grants)
         return list(answer.grants)
 
-    async def confirmed(self, grants):
-        """Ask all confirmers at once; who is down or cut off says nothing."""
-        await trio.lowlevel.checkpoint()
-        missing = set()
-        for key in grants:
-            confirmers = self.of.grants.confirmers(key) - exempt_hosts(
-                self.of.members.values(), self.of.gone()
-            )
-            silent = confirmers - set(self.of.alive())
-            for confirmer in confirmers - silent:
-                self.of.world.named(confirmer).take(self.of.store.get(Kind.GRANT, key))
-                if not self.of.world.named(confirmer).grants.is_uncontested(key):
-                    silent |= {confirmer}
-            if not silent:
-                self.of.grants.confirm(key)
-            missing |= silent
-        return missing
-
     async def held_by(self, asked, within_s):
         await trio.lowlevel.checkpoint()
         lacking = []
@@ -93,13 +73,6 @@ class InstantAsks(GrantRequests):
             if not up or any(self.of.world.named(host).store.lookup(item.key) is None for item in items):
                 lacking.append(host)
         return lacking
-
-
-class InstantConfirmations(Confirmations):
-    """Asks the confirmers at once, without messages."""
-
-    async def settled(self, cluster, keys):
-        return await cluster.asks.confirmed(keys)
 
 
 class InstantStreams:

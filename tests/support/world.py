@@ -29,10 +29,11 @@ from meshd.features.endpoints.attach import attach as attach_checked
 from meshd.features.endpoints.request import check
 from meshd.features.hosts.ringkeys import RingFile
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
+from meshd.system.agent import clusterlock
 from meshd.system.agent.cluster import Cluster
 from tests.support.cluster import build_cluster
 from tests.support.kernel import FakeKernel, FakeReconciler
-from tests.support.transport import FakeReach, InstantAsks, InstantConfirmations, InstantStreams
+from tests.support.transport import FakeReach, InstantAsks, InstantStreams
 
 SECRET = b"s" * 32
 
@@ -88,7 +89,6 @@ class MemoryRingFile(RingFile):
 
 FAKES = {
     "meshd.assembly.GrantRequests": InstantAsks,
-    "meshd.features.addresses.feature.Confirmations": InstantConfirmations,
     "meshd.features.endpoints.feature.Propagation": FakeReach,
     "meshd.features.hosts.feature.RingFile": MemoryRingFile,
 }
@@ -167,7 +167,7 @@ class _HostIds(MutableSet):
 
 
 @cache
-def _records(number, features):
+def _records(number):
     """Return the MEMBER and HOST records of hostN. Its private key is its id, twice."""
     name = f"host{number}"
     me = hashlib.blake2b(name.encode(), digest_size=16).digest()
@@ -180,7 +180,7 @@ def _records(number, features):
         __version__,
         key=public_key(me * 2),
         signer=Signer(me * 2).public,
-        features=features,
+        features=SUPPORTED,
     )
     return (
         Item(Kind.MEMBER, me, Version(1, Rank.ALIVE, me), facts),
@@ -188,10 +188,17 @@ def _records(number, features):
     )
 
 
+def without_locks(world):
+    """Make the cluster-wide locks unavailable, as if the arbiter did not answer. Return the world."""
+    for host in world.hosts:
+        del host.peers.handlers[clusterlock.QUERY.name]
+    return world
+
+
 class World:
     """The hosts host1 to hostN, which know each other, and the network and clock that they share."""
 
-    def __init__(self, hosts=1, features=SUPPORTED, **fakes):
+    def __init__(self, hosts=1, **fakes):
         self.fakes = fakes  # other classes for those in FAKES, by name
         self.time = 1000.0
         self.gossip = True  # whether commits reach other hosts
@@ -199,7 +206,7 @@ class World:
         self._down = _HostIds(self._detect_failures)
         self._cut_off = _HostIds(self._detect_failures)
         self._unreachable = set()  # pairs of observer and host
-        records = [_records(number + 1, features) for number in range(hosts)]
+        records = [_records(number + 1) for number in range(hosts)]
         self.hosts = [self._host(*own, itertools.chain(*records)) for own in records]
 
     def _host(self, member, record, records):
@@ -284,9 +291,6 @@ class World:
         for item in items:
             if item.kind < FIRST_LOCAL_KIND:
                 self.spread(source, source.store.lookup(item.key) or item)  # as signed
-        for item in items if self.gossip else ():
-            if item.kind == Kind.GRANT and item.body.owner in source.alive():
-                await self.named(item.body.owner).asks.confirmed([item.id])
 
     def heal(self):
         """End the partition and give all hosts all records, as anti-entropy does."""

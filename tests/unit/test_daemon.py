@@ -18,7 +18,6 @@ from meshd.api.server import ApiServer
 from meshd.core.plan.host.forwarding import Forwarding
 from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError, Unavailable
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.bridges import ports
 from meshd.features.bridges.keeper import PortKeeper
 from meshd.features.dns.server import Resolver
@@ -53,7 +52,6 @@ BRIDGE = Kind.LOCAL_BRIDGE, Bridge("br0", bytes.fromhex("020000000001"))
 DOCKER_NETWORK = Kind.DOCKER_NETWORK, DockerNetwork("d0c", b"", "blue", ())
 EARLY_TASKS = {
     "gossip": (Gossip, "run"),
-    "grants": (Confirmations, "run"),
     "seeds": (Seeds, "run"),
     "streams": (Streams, "serve"),
     "container names": (ContainerNames, "run"),

@@ -31,7 +31,7 @@ ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
 
 
 def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
-    """Return the labels as a dict. With no labels, return None: older daemons do not know the field."""
+    """Return the labels as a dict. With no labels, return None, which omits the field from the request."""
     labels: dict[str, str] = {}
     for key, value in given:
         if labels.setdefault(key, value) != value:
@@ -83,7 +83,7 @@ endpoint_options = combine_options(  # shared by attach and run
         "--allow",
         type=WORD,
         metavar="TRAFFIC",
-        # None omits the field from the request, because older daemons do not know it.
+        # None omits the field from the request.
         callback=lambda _context, _option, given: given or None,
         text="Allow traffic that is blocked by default: forwarding, router-advertisements or dhcp-server.",
     ),

@@ -116,8 +116,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     """
     client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
-    if "staying" in draft:  # the hosts that remain members; older daemons do not send this list
-        _show_roll(draft)
+    _show_roll(draft)
     # Only list the endpoints. Asking for the operator code below serves as the confirmation.
     cutoff.confirm(invocation, draft["id"], yes=True)
     code = operators.read_code(draft["operator"])
@@ -131,7 +130,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     if found.get("left_out"):
         note(f"left out, until they join with a new token: {printable(found['left_out'])}")
     if not draft.get("roll"):
-        warn(f"this daemon is not upgraded, or the cluster is too large: {WEAKER}")
+        warn(f"the cluster is too large for a signed list of its members: {WEAKER}")
     elif found["not_upgraded"]:
         warn(
             f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade "

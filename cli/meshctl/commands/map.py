@@ -86,14 +86,7 @@ def _records(client: Client) -> dict[str, Any]:
         {field: each[field] for field in ENDPOINT_FIELDS if each.get(field)}
         for each in client.get("endpoints")
     ]
-    return {"networks": client.get("networks"), "endpoints": endpoints, "services": _services(client)}
-
-
-def _services(client: Client) -> Any:
-    try:
-        return client.get("services")
-    except NotFound:  # an older daemon that does not support services
-        return []
+    return {"networks": client.get("networks"), "endpoints": endpoints, "services": client.get("services")}
 
 
 def _checks(client: Client) -> dict[str, Any]:

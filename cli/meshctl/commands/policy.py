@@ -100,13 +100,12 @@ def policy() -> None:
     "--reject", is_flag=True, help="Refuse denied TCP and UDP connections instead of dropping them."
 )
 @click.pass_obj
-def isolate(invocation: Invocation, /, select: str | None, reject: bool, **wanted: Any) -> None:
+def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> None:
     """Drop the traffic of endpoints on NETWORK unless a rule allows it.
 
     This also applies to endpoints that start later. To end --audit or --reject, repeat the command without
     that flag.
     """
-    wanted |= {"reject": True} if reject else {}  # a daemon of an earlier version refuses the key
     _add(invocation, "isolations", {**wanted, "select": select or "*"})
 
 

@@ -52,7 +52,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
         raise Failed("tcpdump is not installed", "apt install tcpdump")
     if device.startswith(TUNNELS):
         # Accelerated packets pass the VXLAN device only while this request, which tcpdump inherits, is open.
-        with suppress(Failed):  # an earlier daemon has no acceleration
+        with suppress(Failed):  # only root may make the request
             os.set_inheritable(invocation.client.hold("acceleration", "capture"), True)
     written = ["-U", "-w", file] if file else ["-l"]
     sys.stderr.write(f"note: {device}; press Ctrl-C to stop\n")

@@ -43,9 +43,7 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
     source and target. Probes keep flowing until the block ends, so that the daemons can trace them.
     """
     source, target = ends["source"], ends["target"]
-    # An older daemon omits "local" from ``ends``, and rejects requests that contain inspection results.
-    takes_surveys = "local" in ends
-    local = ends.get("local", [source["id"]] if ends["here"] else []) if os.geteuid() == 0 else []
+    local = ends["local"] if os.geteuid() == 0 else []
     fields: dict[str, Any] = {}
     with ExitStack() as stack:
         entered = {
@@ -77,12 +75,12 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
                     and not reply.get("lost")
                 ):
                     reply |= {"ignored": True} if within(lambda: probe.is_ignored(*at)) else {}
-            fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
+            fields["reply"] = reply
             works = reply["answer"] == "answered" and reply["full"] is not False
             works &= not (reply.get("lost") or reply.get("ignored"))
             size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
             stack.enter_context(probe.probing(within, *at, size, udp=udp))
-        if takes_surveys and any(entered.values()) and not works:
+        if any(entered.values()) and not works:
             with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
                 fields["inside"] = _inspect_containers(entered, source, target, port, udp=udp)
         if not works and (sockets := sockets_behind(ends, fields.get("inside", {}))):

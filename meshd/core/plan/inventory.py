@@ -119,7 +119,7 @@ ON_HOST = (
         (reserved_numbers.ACCESS_TABLES, "The way back to containers, one table per --host-access network"),
         (
             reserved_numbers.HANDOVER_TABLES,
-            "A few of these replace the previous two kinds while the daemon is stopped",
+            "A few are left by an earlier version, and deleted when the daemon starts",
         ),
     ),
     *_own(

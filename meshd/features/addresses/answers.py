@@ -59,7 +59,8 @@ def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
 def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     """Yield the latest grants that appoint successors in the networks of ``grants``.
 
-    The recipient of a block must have it confirmed by the successors, and may not know them yet.
+    During an upgrade from 0.1.0, a host that is not upgraded yet must have a new block confirmed by the
+    successors, and may not know them yet.
     """
     book = tables.grants
     for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:

@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from meshd.core.plan.service_devices import Served
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.system.agent.cluster import Cluster
 
@@ -14,5 +13,4 @@ class AddressContext:
 
     cluster: Cluster
     grant_requests: GrantRequests  # asks other hosts for blocks
-    confirmations: Confirmations
     served: Served  # services hold addresses too

@@ -6,12 +6,11 @@ from functools import partial
 from meshd.core.plan.service_devices import Served
 from meshd.core.state.store import Change
 from meshd.features.addresses import answers, changed, space
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.former import FormerAddresses
 from meshd.features.base import Feature
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
+from meshd.messages import BlockAsk, Hold, SubnetAsk
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
@@ -23,17 +22,12 @@ class AddressesFeature(Feature):
     def __init__(self, cluster: Cluster, grant_requests: GrantRequests, served: Served) -> None:
         self.cluster = cluster
         self.grant_requests = grant_requests
-        self.confirmations = Confirmations(cluster.me, cluster.grants)
         self.former_addresses = FormerAddresses(cluster)
-        self.ctx = AddressContext(cluster, grant_requests, self.confirmations, served)
+        self.ctx = AddressContext(cluster, grant_requests, served)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for blocks, and follow the grants."""
-        cluster, confirmations = self.cluster, self.confirmations
-
-        def grant_changed(change: Change) -> None:
-            if change.item is not None:
-                confirmations.watch(change.key.id)
+        cluster = self.cluster
 
         def takeover_changed(change: Change) -> None:
             if change.item is None:
@@ -47,7 +41,6 @@ class AddressesFeature(Feature):
 
         yield Hooks(
             index={
-                Kind.GRANT: grant_changed,
                 Kind.TAKEOVER: takeover_changed,
                 Kind.FORMER_ADDRESS: self.former_addresses.changed,
             },
@@ -57,7 +50,6 @@ class AddressesFeature(Feature):
                 Hold: cluster.tasks.in_background(
                     partial(answers.confirm_grants, cluster, cluster.writer, cluster.peers, cluster.alarms)
                 ),
-                Held: confirmations.note_confirmed,
             },
             jobs=[
                 Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),

@@ -9,13 +9,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd import shell
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.core.node import Node
 from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
-from meshd.errors import AddressInUse, BadRequest, Conflict, Unavailable
+from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.networks.grant_requests import Refusal
 from meshd.features.networks.networks import book_for, check_gives_addresses
@@ -29,7 +27,6 @@ BLOCK_ASKS_MAX = 4
 """How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
 RANGE_TRIES = 16
 """How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
-HOSTS_NAMED = 3  # the most hosts that one error message lists
 
 
 class Recipient(NamedTuple):
@@ -82,15 +79,13 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         found = _try_reserve(to, space, tried, want)
         if isinstance(found, int):
             return found
-        if isinstance(found, Unconfirmed):
-            await wait_for_confirmation(to.ctx, found)
-        elif found.owners[0] in to.cluster.forgotten:
+        if found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
-        elif not number:
+        if not number:
             tried |= unreachable_owners(to.cluster, space.network)
-        if isinstance(found, NeedBlock) and found.owners[0] not in tried:
+        if found.owners[0] not in tried:
             # No other host can grant the index, so a refusal by its owner is raised to the caller.
             tried.add(found.owners[0])
             given = await to.ctx.grant_requests.block(
@@ -99,59 +94,38 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
     return _index(_try_reserve(to, space, tried, want))
 
 
-async def wait_for_confirmation(ctx: AddressContext, unconfirmed: Unconfirmed) -> None:
-    """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
-    cluster = ctx.cluster
-    missing = sorted(map(cluster.host_name, await ctx.confirmations.settled(cluster, unconfirmed.grants)))
-    if missing:
-        named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
-        raise Unavailable(
-            f"{unconfirmed.what}: {named}, which may inherit it, must first store the grant on disk, "
-            "because a member runs an earlier version of meshd",
-            f"bring {named} back, or attach on a host that already has addresses; if {missing[0]} is "
-            f"permanently off: {shell.forget(missing[0])}",
-        )
-
-
 async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
     """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
     found = _try_reserve(to, space, set())
     if isinstance(found, int):
         return found
-    cluster, network = to.cluster, to.network.id
+    cluster = to.cluster
+    network = to.network.id
     tried = unreachable_owners(cluster, network)
-    unconfirmed: Unavailable | None = None
+    old_version: OldVersion | None = None
     refusals: list[Unavailable] = []
     async with cluster.locks.block_request_lock(network):
         try:
-            for number in range(BLOCK_ASKS_MAX + len(cluster.members)):
+            for attempt in range(BLOCK_ASKS_MAX + len(cluster.members)):
                 found = _try_reserve(to, space, tried)
                 if isinstance(found, int):
                     return found
-                if isinstance(found, Unconfirmed):
-                    unconfirmed = None
-                    try:
-                        await wait_for_confirmation(to.ctx, found)
-                    except Unavailable as error:
-                        unconfirmed = error
-                        tried.add(cluster.me)
-                    continue
                 owner = found.owners[0]
                 try:
-                    given = await to.ctx.grant_requests.block(owner, network, found.size, near=space.start)
+                    grants = await to.ctx.grant_requests.block(owner, network, found.size, near=space.start)
+                except OldVersion as error:
+                    old_version = error
+                    break
                 except Unavailable as error:
-                    given = []
-                    refusals += [error] if isinstance(error, Refusal) else []
-                if given and cluster.me in tried:
-                    # Try this host's blocks again: the block just received may get confirmed even though the
-                    # older blocks did not.
-                    tried.discard(cluster.me)
+                    grants = []
+                    if isinstance(error, Refusal):
+                        refusals.append(error)
+                if not grants or attempt >= BLOCK_ASKS_MAX:
                     tried.add(owner)
-                elif not given or number >= BLOCK_ASKS_MAX:
-                    tried.add(owner)
+            # No other host can help, so fall back on this host's recently released and kept addresses.
             return _index(_try_reserve(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise unconfirmed or _with_refusal_cause(
+            raise old_version or _with_refusal_cause(
                 cluster, cluster.node, cluster.alarms, space, error, refusals
             ) from None
 
@@ -201,10 +175,8 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
 
 def _try_reserve(
     to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
-) -> int | NeedBlock | Unconfirmed:
-    """Reserve and return a free index, or return the step that has to come first.
-
-    That step is to request a block (NeedBlock), or to wait until a grant is confirmed (Unconfirmed).
+) -> int | NeedBlock:
+    """Reserve and return a free index, or return the block request that has to come first.
 
     This function never awaits, so two attaches cannot get the same index. It also checks on every call that
     allocation is still allowed: while the caller waited, this host may have learnt that its state is
@@ -218,7 +190,7 @@ def _try_reserve(
             space, book, cluster.usage, cluster.me, cluster.clock.now(),
             want=want, mine=to.mine, tried=tried, name_of=cluster.host_name,
         )  # fmt: skip
-    except (NeedBlock, Unconfirmed) as need:
+    except NeedBlock as need:
         return need
     except AddressInUse as error:
         raise in_use(to, error.what, error.holders) from None
@@ -241,7 +213,7 @@ def in_use(to: Recipient, what: str, holders: Collection[bytes]) -> AddressInUse
     return AddressInUse(f"{what} by {holder}", holders)
 
 
-def _index(found: int | NeedBlock | Unconfirmed) -> int:
+def _index(found: int | NeedBlock) -> int:
     if not isinstance(found, int):
         raise Unavailable(found.what, found.hint)
     return found

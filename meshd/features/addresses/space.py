@@ -10,19 +10,19 @@ from functools import partial
 from meshd.config import BLOCK_SHARE
 from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import free_space_by_owner, is_running_low
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import IndexSpace, Layout
 from meshd.core.state.addresses.singles import SingleSpace, pseudo_network_id, space_of
 from meshd.errors import Unavailable
 from meshd.features.addresses import split
 from meshd.features.addresses.context import AddressContext
-from meshd.features.addresses.obtain import unreachable_owners, wait_for_confirmation
+from meshd.features.addresses.obtain import unreachable_owners
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import facts, is_local, live, with_granted_subnets
 from meshd.features.networks.peer_waits import check_fresh
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
+from meshd.system.agent import minimum_version
 from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
@@ -66,7 +66,7 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
     Failures are ignored: an attach that needs an address asks again and reports the error.
     """
     item = cluster.store.get(Kind.NETWORK, network_id)
-    if item is None or item.dead:
+    if item is None or item.dead or minimum_version.old_members(cluster):
         return
     away = {cluster.me, *unreachable_owners(cluster, network_id)}
     with cluster.locks.fetching(network_id) as first:
@@ -98,11 +98,7 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     space = await _requested_range(cluster, cluster.writer, ask)
     if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
         return [grant]
-    try:
-        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
-    except Unconfirmed as unconfirmed:
-        await wait_for_confirmation(ctx, unconfirmed)
-        grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+    grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)
     await cluster.writer.commit(grants)
@@ -133,7 +129,7 @@ async def _requested_range(tables: Tables, writer: RecordWriter, ask: BlockAsk) 
 def _choose_grants(
     tables: Tables, alarms: Alarms, clock: Clock, space: IndexSpace, asker: HostId, ask: BlockAsk
 ) -> list[Item]:
-    # Allocation may have stopped while this host waited for other hosts to confirm a grant.
+    # Allocation may have stopped while this host waited for other hosts.
     if alarms.allocation_stopped:
         raise Unavailable(
             f"{tables.host_name(tables.me)} has stopped allocating addresses: {alarms.allocation_stopped}"

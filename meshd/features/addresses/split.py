@@ -6,7 +6,6 @@ sends the requests and waits.
 """
 
 from meshd import shell
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.singles import (
@@ -52,20 +51,9 @@ async def _acquire_address(to: Recipient, ip: bytes) -> None:
     """Become the owner of the individual address ``ip`` and reserve it, leaving its index untouched."""
     cluster, place = to.cluster, grant_index_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
-    try:
-        if cluster.grants.genesis(single.network) is None:
-            await _obtain_root(to, place)
-        await obtain.reserve_exactly(to, single, place)
-    except Unavailable as error:
-        owner = cluster.grants.owner_of(single.network, place) or creator(cluster, to.network.id)
-        if error.hint or owner is None:
-            raise
-        name = cluster.host_name(owner)
-        hint = (
-            f"if {name} runs an earlier version of meshd, upgrade it: earlier versions cannot transfer an "
-            "address separately from its pair"
-        )
-        raise Unavailable(error.what, hint) from None
+    if cluster.grants.genesis(single.network) is None:
+        await _obtain_root(to, place)
+    await obtain.reserve_exactly(to, single, place)
 
 
 async def _obtain_root(to: Recipient, place: int) -> None:
@@ -104,14 +92,10 @@ async def _split(to: Recipient, index: int) -> None:
     If an endpoint has reserved the whole index but uses only one of the addresses, the endpoint keeps that
     address.
 
-    If another host wrote the split, wait until every host that could inherit the index has stored the split.
-    If this host wrote it, no wait is needed, because this host's indices are inherited only after it is
-    permanently gone.
-
     Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
     """
     cluster, network = to.cluster, to.network.id
-    told = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
+    addresses = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
     if split_grant(cluster.grants, network, index) is None:
         holders = {*cluster.usage.of(network).holders.get(index, ())} - to.mine
         using = {id_: _only_used_address(to, id_, index) for id_ in holders}
@@ -122,20 +106,14 @@ async def _split(to: Recipient, index: int) -> None:
             await to.ctx.grant_requests.block(owner, network, 1, index)
         else:
             name = cluster.host_name(owner)
-            what = f"{told} belong to host {name}, which is not alive"
+            what = f"{addresses} belong to host {name}, which is not alive"
             raise Unavailable(
                 what,
                 f"choose another address, or bring {name} back; "
                 f"if it is permanently off: {shell.forget(name)}",
             )
-    key = split_grant(cluster.grants, network, index)
-    if key is None:
-        raise Unavailable(f"{told} cannot be allocated separately", "choose another address")
-    grant = cluster.grants.grant(key)
-    if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
-        await obtain.wait_for_confirmation(
-            to.ctx, Unconfirmed(told, [key], "were split for separate allocation")
-        )
+    if split_grant(cluster.grants, network, index) is None:
+        raise Unavailable(f"{addresses} cannot be allocated separately", "choose another address")
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:

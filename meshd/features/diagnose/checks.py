@@ -116,7 +116,7 @@ def _route_past_bridge(leg: Leg) -> Found:
 def _nat_between_hosts(leg: Leg) -> Found:
     """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
     left, came, port = leg.remote.headers.get("leaves"), leg.seen.headers.get("arrives"), leg.traffic.label
-    if ownrules.is_own(leg.seen.dropping_rule) and left and came and left[0] != came[0]:
+    if ownrules.is_own(leg.seen.dropped_by) and left and came and left[0] != came[0]:
         detail = (
             f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
             f"so {leg.place} drops it: NAT between the hosts changes the source address"
@@ -128,7 +128,7 @@ def _nat_between_hosts(leg: Leg) -> Found:
 def _banned_host(leg: Leg) -> Found:
     """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
     seen, sends = leg.seen, leg.span is SEND
-    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_own(seen.dropping_rule):
+    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_own(seen.dropped_by):
         return
     address = header[1] if sends else header[0]
     traffic = Traffic.of("to" if sends else "from", address)
@@ -149,7 +149,7 @@ def _is_diverted(leg: Leg) -> bool:
 
 @check()
 def _dropping_rule(leg: Leg) -> Found:
-    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_own(leg.seen.dropping_rule):
+    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_own(leg.seen.dropped_by):
         return  # meshd only drops what the other rule has made of the packets
     way, own = leg.way, leg.part is Part.CONTAINER_OUT
     what = f"its own packets to {way.receiver.name}" if own else leg.what

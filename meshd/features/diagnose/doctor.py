@@ -97,12 +97,6 @@ def versions(tables: Tables) -> Finding:
     """Check that all live hosts run the same version."""
     alive = [each for each in tables.members.values() if each.state == State.ALIVE]
     others = {each.facts.software for each in alive} - {__version__, ""}
-    keyless = [each.id for each in alive if not each.facts.key]
-    if keyless:
-        names = text_first(sorted(map(tables.host_name, keyless)), NAMED_MAX)
-        return Finding(
-            "versions", WARN, f"{names}: this version cannot receive a new key; upgrade meshd there"
-        )
     if others:
         detail = f"{__version__} here, {', '.join(sorted(others))} elsewhere; upgrade the older hosts"
         return Finding("versions", WARN, detail)

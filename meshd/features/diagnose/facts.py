@@ -4,7 +4,6 @@ Hosts exchange these types as JSON. Every field that was added after the first r
 host of an earlier version simply contributes less evidence.
 """
 
-import re
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Literal
@@ -27,12 +26,6 @@ the sender has no route. "" means that there is no result.
 
 LOSS_MIN = 2  # a single lost probe may be chance
 LOSS_PERCENT = 5  # packet loss from this share is a fault; less is a warning
-
-# Earlier versions send these facts only as text, whose form is therefore part of the wire format.
-_OLD_RULE = re.compile(
-    r"(?P<policy>policy )?.* in chain (?P<chain>\S+) of table (?P<family>\S+) (?P<table>\S+)"
-)
-_OLD_CLOSED_CHAIN = re.compile(r"nft accepts .*? chain (?P<family>\S+) .*")
 
 
 def is_heavy_loss(lost: int, sent: int) -> bool:
@@ -124,13 +117,6 @@ class Seen(msgspec.Struct, frozen=True):
     to_mac: str = ""
     unresolved: tuple[str, ...] = ()
     headers: dict[str, tuple[str, str, int]] = {}
-
-    @property
-    def dropping_rule(self) -> Rule | None:
-        """The rule that dropped a probe. The first versions sent only ``dropped``, and no rule's handle."""
-        if self.dropped_by is None and (old := _OLD_RULE.fullmatch(self.dropped)):
-            return Rule(old["family"], old["table"], old["chain"], handle=0 if old["policy"] else -1)
-        return self.dropped_by
 
 
 class Qdisc(msgspec.Struct, frozen=True):
@@ -250,12 +236,6 @@ class Facts(msgspec.Struct, frozen=True):
     relay: str = ""  # the name of the host that relays this host's packets to the other one, if any
     direct: bool = True  # false if this host needs a relay to reach the other one, whether or not one works
     translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
-
-    def closed(self) -> dict[str, str]:
-        """Return ``closed_chains``, also for a host of an earlier version."""
-        if self.closed_chains is not None:
-            return self.closed_chains
-        return {row: old["family"] for row in self.rows if (old := _OLD_CLOSED_CHAIN.fullmatch(row))}
 
 
 class Silence(msgspec.Struct, frozen=True):

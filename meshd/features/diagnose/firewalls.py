@@ -17,7 +17,7 @@ IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "s
 
 def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "") -> Iterator[Fault]:
     """Name the nftables rule that dropped a probe, if any."""
-    rule = seen.dropping_rule
+    rule = seen.dropped_by
     if rule is not None and ownrules.is_own(rule):
         if not ownrules.is_routine(rule, seen.dropped):
             why, remedy = ownrules.explain(rule, seen.dropped)

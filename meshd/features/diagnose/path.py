@@ -334,7 +334,9 @@ def _records(path: Path) -> Iterator[Finding]:
 def _kernel(path: Path) -> Iterator[Finding]:
     hosts = {end.host: end for end in (path.source, path.target) if end.host}
     for end in hosts.values():
-        rows, at = [row for row in path.of(end).rows if row not in path.of(end).closed()], end.host_name
+        at = end.host_name
+        closed_chains = path.of(end).closed_chains or {}
+        rows = [row for row in path.of(end).rows if row not in closed_chains]
         if rows:
             remedy = f"find out who changes it, on {at}: meshctl diff; meshctl status"
             yield Fault(
@@ -354,7 +356,9 @@ def _closed_chains(path: Path) -> Iterator[Finding]:
     for end in {end.host: end for end in (path.source, path.target)}.values():
         came, at = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")], end.host_name
         stopped = path.reply is None or any("routed" in each and "leaves" not in each for each in came)
-        for row, family in path.of(end).closed().items() if stopped else ():
+        if not stopped:
+            continue
+        for row, family in (path.of(end).closed_chains or {}).items():
             if family not in OTHER_FAMILIES[6 if ":" in path.source.ip else 4]:
                 what = f"{at}'s kernel is not as it should be: {row}"
                 remedy = f"on {at}, add the rules that this command prints: meshctl diff"

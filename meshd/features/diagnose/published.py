@@ -152,7 +152,7 @@ async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
             return found
     seen = path.seen(entry.host, "out_bare")
     anonymous = outsider or entry.client != trace.sender.ip  # the policy sees an address, not an endpoint
-    dropped = anonymous and ownrules.is_policy(seen.dropping_rule)
+    dropped = anonymous and ownrules.is_policy(seen.dropped_by)
     # A service's backend may be on a third host, where the probes are not watched.
     if publisher and entry.client and (dropped or publisher.service):
         found += await policy.for_client(trace, entry.client, servers[0], publisher.port)

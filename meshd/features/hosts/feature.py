@@ -35,6 +35,7 @@ from meshd.features.hosts.ringkeys import RingFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.monitor.prober import Prober
 from meshd.model import Forgotten, HostFacts, Kind
+from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job, Update
 from meshd.system.agent.reports import DevicesChanged
@@ -133,6 +134,9 @@ class HostsFeature(Feature):
             if event.rotated:
                 cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
 
+        def check_versions() -> None:
+            cluster.alarms.update(minimum_version.OLD_VERSION, minimum_version.alarm(cluster))
+
         def check_addresses() -> None:
             settled = cluster.node.in_sync(cluster.clock.now())
             address_checks.check(cluster, cluster.node.heard_from, settled=settled)
@@ -156,6 +160,7 @@ class HostsFeature(Feature):
             jobs=[
                 Job(partial(health.check_disk, cluster), polls=lambda: cluster.disk.trouble),
                 Job(own_record.check_clone),
+                Job(check_versions),
                 Job(cluster.check_bridge_netfilter, polls=lambda: True),
                 Job(lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))),
                 Job(

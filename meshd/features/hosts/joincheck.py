@@ -61,7 +61,7 @@ async def _check(cluster: Cluster, peer: HostId, address: Address) -> bool:
         peer, seen = await _ask_witness(streams, members) or (peer, seen)
     if seen == own or not _is_newcomer(cluster):
         return True
-    if old := capabilities.members_lacking(CAPABILITY, members, ()):
+    if old := [member for member in members if CAPABILITY not in member.facts.features]:
         cluster.alarms.report(_refusal(own, seen, old))
         return False
     cluster.node.seen_before_joining(peer, seen, cluster.clock.now())

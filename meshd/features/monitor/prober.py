@@ -20,6 +20,7 @@ from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
 from meshd.core.plan.service_devices import Served
+from meshd.core.state import capabilities
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
 from meshd.errors import KernelError
@@ -32,7 +33,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.streams import FAILURES
 
-CAPABILITY = "probes"
 # Replaces PathAsk between hosts that can gossip only over TCP.
 QUERY = Query("probe-arrived", tuple[HostId, PathAsk], cast("type[bool | None]", bool | None))
 ROUND_S = 3.0  # the interval between rounds of path tests; each round tests one peer, so 15 peers take 45 s
@@ -128,7 +128,7 @@ class Prober:
         if not self._stale:
             return
         cluster, self._stale = self._cluster, False
-        able = {host for host in cluster.alive() if CAPABILITY in cluster.members[host].facts.features}
+        able = {host for host in cluster.alive() if not capabilities.is_too_old(cluster.members[host])}
         able = (able & cluster.hosts.keys()) - {cluster.me}
         networks, indirect = defaultdict(list), cluster.node.routes.topology.indirect
         for id_ in sorted(cluster.networks_in_use()):

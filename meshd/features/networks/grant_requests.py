@@ -12,6 +12,7 @@ from meshd.config import BLOCK_ASK_TIMEOUT_S, HOLD_IDS_MAX, LEAVE_ASK_S
 from meshd.errors import Conflict, MeshdError, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, Message, News, SubnetAsk
 from meshd.model import Grant, HostId, Item, NetworkId
+from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 
 Ask = BlockAsk | SubnetAsk
@@ -58,7 +59,9 @@ class GrantRequests:
 
         Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """
-        name, exact = self._cluster.host_name(owner), exact_start is not None
+        name = self._cluster.host_name(owner)
+        minimum_version.require(self._cluster, f"get addresses from {name}")
+        exact = exact_start is not None
         start = near if exact_start is None else exact_start
         return await self._request_grants(
             owner,

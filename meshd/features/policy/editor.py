@@ -9,7 +9,7 @@ import trio
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.networks import networks
-from meshd.features.policy.enforce import enforceable, newrules
+from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests, rulehistory, spelling
 from meshd.features.policy.model.order import Step
@@ -81,7 +81,7 @@ class Editor:
                     )
                 return Edited([rule], False, spelling.keyword_warning(asked, rule))
             requests.check_enforceable(facts)
-            newrules.check(self._cluster, facts, [rule])
+            enforceable.check_versions(self._cluster, facts)
             requests.check_counts(facts.name, len(policy.rules) + 1, 0)
             return Edited([rule], True, await self._take(item, Step(add=(rule,))))
 

@@ -22,7 +22,7 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
 from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.enforce import barrier, enforceable, newrules, propagation
+from meshd.features.policy.enforce import barrier, enforceable, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.ledger import Ledger
@@ -284,7 +284,6 @@ class PolicyFeature(Feature):
             jobs=[
                 Job(rules.expire, polls=lambda: rules.lookups),
                 Job(rules.prune, needs_sync=True, every_s=replies.PRUNE_S),
-                Job(lambda: newrules.update_alarm(cluster, cluster.alarms, self.policies)),
             ],
             queries=[replies.QUERY.answered_by(rules.answer)],
         )

@@ -23,7 +23,6 @@ log = structlog.get_logger()
 
 NO_PATH = AlarmKind("no-path", check="paths", fatal=True)
 PLAIN_OVERLAY = AlarmKind("plain-overlay", check="paths", fatal=True)
-NOT_UPGRADED = AlarmKind("nat-unsupported", check="paths")
 
 NO_PATH_S = 30.0  # finding another path may take this long, so a shorter outage raises no alarm
 
@@ -60,7 +59,6 @@ class PathWatch:
         self._lost_since = {h: self._lost_since.get(h, now) for h in peers if has_no_path(cluster, h)}
         lasting = [host for host, since in self._lost_since.items() if now - since >= NO_PATH_S]
         cluster.alarms.update(NO_PATH, no_path_alarm(cluster, lasting) if lasting else None)
-        cluster.alarms.update(NOT_UPGRADED, not_upgraded_alarm(cluster, peers))
         plain = [*self._plain_overlays({*peers} - self._lost_since.keys())] if involved else []
         for name in self._plain - {alarm.subject for alarm in plain}:
             cluster.alarms.clear(PLAIN_OVERLAY, name)
@@ -117,22 +115,7 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
         summary += f": no direct one works, and relaying is turned off on {_names(cluster, able)}"
         hint = "set [wireguard] relay = true, then"
         return NO_PATH(summary, hint, remedy="meshctl reload", host=min(map(cluster.host_name, able)))
-    if reached:
-        summary += f": no direct one works, and meshd on {_names(cluster, reached)} is too old to relay"
-        return NO_PATH(summary, "upgrade meshd there")
     return NO_PATH(f"{summary}, and reaches no host that could relay", "add a host that both sides reach")
-
-
-def not_upgraded_alarm(tables: Tables, peers: Collection[HostId]) -> Alarm | None:
-    """Return an alarm if some hosts are behind NAT, and others run a version that cannot reach them."""
-    old = [host for host in peers if CAPABILITY not in tables.members[host].facts.features]
-    hidden = [host for host in (tables.me, *peers) if tables.members[host].facts.hidden]
-    if not old or not hidden:
-        return None
-    return NOT_UPGRADED(
-        f"meshd on {_names(tables, old)} is too old to reach hosts behind NAT ({_names(tables, hidden)})",
-        f"upgrade meshd on {_names(tables, old)}",
-    )
 
 
 def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[HostId]) -> Alarm | None:

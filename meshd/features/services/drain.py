@@ -9,7 +9,6 @@ from functools import partial
 
 import msgspec
 
-from meshd.core.state import capabilities
 from meshd.core.state.readiness import Health
 from meshd.errors import NotFound, Unavailable
 from meshd.features.endpoints import amend
@@ -70,8 +69,6 @@ async def set_draining(
     endpoint = _endpoint(cluster, id_)
     if endpoint.host == cluster.me:
         return await answer_drain(cluster, propagation, data_plane, _Question(id_, draining))
-    owner = [cluster.members[endpoint.host]] if endpoint.host in cluster.members else []
-    capabilities.require("health", owner, (), f"{'drain' if draining else 'undrain'} {endpoint.name}")
     return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining))
 
 

@@ -15,7 +15,7 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.monitor.prober import Prober
 from meshd.features.services import backend_routes, drain, manage
-from meshd.features.services.balancing import handover, pins
+from meshd.features.services.balancing import pins
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.compose.declared import DeclaredServices
@@ -201,7 +201,7 @@ class ServicesFeature(Feature):
         """Check and drain backends, and create the services that their labels declare."""
         cluster, table, checker, monitor = self.cluster, self.service_table, self.checker, self.monitor
         declarations, declared, projects = self.declarations, self.declared, self.projects
-        ports, returns = PortWatch(cluster, table), self.data_plane.balancer.return_paths
+        ports = PortWatch(cluster, table)
 
         def index_endpoint(change: Change) -> None:
             declarations.index(change)
@@ -240,7 +240,6 @@ class ServicesFeature(Feature):
                 Job(ports.check, polls=lambda: ports.in_use),
             ],
             routing=[ports.host_access.routes],
-            on_stop=[partial(handover.at_stop, cluster, returns.routes, ports.host_access.routes)],
             rulesets=ports.rulesets,
             queries=[
                 drain.DRAIN.answered_by(

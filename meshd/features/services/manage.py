@@ -9,7 +9,6 @@ import msgspec
 
 from meshd.core.plan import portranges
 from meshd.core.plan.portranges import PortRange
-from meshd.core.state import capabilities
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks.request import ID
 from meshd.core.state.store import Change
@@ -23,12 +22,12 @@ from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Se
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.features.services.ports import hostports
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
+from meshd.system.agent import minimum_version
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.tables import Tables
 from meshd.system.agent.writer import RecordWriter
 from meshd.system.process.ondemand import on_demand
 
-CAPABILITY = "services"
 LIST_THEM = "meshctl service ls lists the services"
 # A service on a bridge network gets the highest free address. This limits how many addresses are tried.
 HIGHEST_TRIES = 1 << 16
@@ -73,7 +72,7 @@ async def create(
         spec.check_network(facts, settings)
         if id_ not in table:
             _check_new(ctx.service_table, network)
-            check_supported(cluster, network, name, settings, None)
+            check_versions(cluster, network, name, settings, None)
             warnings = await _check_free(ctx, network, settings, (), phase)
             if await _write_new(ctx, network, name, settings, source):
                 return Outcome(id_, True, warnings + await ctx.data_plane.settled())
@@ -142,7 +141,7 @@ async def _write_update(
     cluster, service = ctx.cluster, records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
-    check_supported(cluster, network, service.name, settings, spec.settings_of(service))
+    check_versions(cluster, network, service.name, settings, spec.settings_of(service))
     had = portranges.parse_known(service.published)
     warnings = await _check_free(ctx, network, settings, had, phase)
     if _record(cluster, item.id) != item:
@@ -245,19 +244,13 @@ def _check_new(service_table: ServiceTable, network: Item) -> None:
         raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
 
 
-def check_supported(
+def check_versions(
     tables: Tables, network: Item, name: str, settings: Settings, before: Settings | None
 ) -> None:
-    """Raise Conflict unless all hosts support a new service, or the options that ``before`` lacks."""
-    if networks.is_local(network):
-        return
-    members, gone = tables.members.values(), tables.gone()
-    if before is None:
-        capabilities.require(CAPABILITY, members, gone, f"create service {name}")
-    had = {} if before is None else spec.capabilities_for(before)
-    for option, capability in spec.capabilities_for(settings).items():
-        if option not in had:
-            capabilities.require(capability, members, gone, f"give service {name} the option {option}")
+    """Raise OldVersion if a service is new (``before`` is None) or changes while a member is too old."""
+    if settings != before and not networks.is_local(network):
+        verb = "create" if before is None else "update"
+        minimum_version.require(tables, f"{verb} service {name}")
 
 
 async def _check_free(

@@ -109,11 +109,12 @@ class ServiceSection(Section):
                 raise Conflict(f"there would be more than {spec.SERVICES_MAX} services, which is the limit")
             lancheck.check_count({text for each in after for text in each.lan_addresses})
         for network, services in self.wanted.items():
-            target = self.changes[network].target
+            change = self.changes[network]
+            target = change.target
             item = Item(KIND_OF_DRIVER[target.network.driver], target.id, Version(0, 0, b""), target.network)
             for name, settings in services.items():
                 with source.at("network", network, "service", name):
-                    manage.check_supported(cluster, item, name, settings, self.changes[network].now.get(name))
+                    manage.check_versions(cluster, item, name, change.after[name], change.now.get(name))
                     await manage.check_published(self._ctx, item, settings, published)
                     await lancheck.check(cluster, table.values(), settings.lan_addresses)
 

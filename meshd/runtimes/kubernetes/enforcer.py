@@ -12,6 +12,7 @@ import trio
 
 from meshd import shell
 from meshd.core.plan import names
+from meshd.core.state import capabilities
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.pods import full_name, is_primary
 from meshd.errors import Conflict, KernelError, StateError, Unavailable
@@ -34,7 +35,6 @@ OFF_MARKER = (
 NO_BRIDGE_NETFILTER = "the kernel module br_netfilter is not loaded"
 LOAD_MODULE = shell.command("modprobe", "br_netfilter")
 TEND_S = 5.0
-MARKS_CLIENTS = "node-calls"  # a capability (state/capabilities.py)
 
 
 class Pod(NamedTuple):
@@ -154,11 +154,11 @@ class PodEnforcer:
     def host_changed(self, id_: HostId) -> None:
         """Follow a change of a node's addresses or version.
 
-        Admitting a node that does not mark its NodePorts' clients would admit all of those too.
+        A node that is too old does not mark its NodePorts' clients, so admitting it would admit them too.
         """
         if self.pods is not None:
             facts, member = self._cluster.hosts.get(id_), self._cluster.members.get(id_)
-            marks = member is not None and MARKS_CLIENTS in member.facts.features
+            marks = member is not None and not capabilities.is_too_old(member)
             self.pods.put_host(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
 
     def network_changed(self, id_: NetworkId) -> None:

@@ -32,7 +32,6 @@ from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Remote
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
-CAPABILITY = "pod-policy"
 NAMED_MAX = 5
 
 
@@ -185,7 +184,7 @@ class Verdicts:
                     if (endpoint := owners.get(ip)) and is_pod(endpoint):
                         by_host.setdefault(endpoint.host, []).append(ip)
                 for host, ips in by_host.items():
-                    if host in cluster.members and CAPABILITY in cluster.members[host].facts.features:
+                    if host in cluster.members:
                         side = Side(direction, ips, [*others], ports, masqueraded)  # type: ignore[arg-type]
                         sides.setdefault(host, []).append(side)
         alive = sides.keys() & set(cluster.alive())

@@ -4,7 +4,7 @@ One live host, the arbiter, keeps the locks in memory. It tells each new holder 
 and the holder syncs with that host. So the second `network create` finds the network of the first.
 
 The locks only avoid conflicts, and nothing may rely on them. Each side of a partition has its own arbiter,
-earlier versions take no locks, and a command proceeds without its lock if the arbiter does not answer.
+and a command proceeds without its lock if the arbiter does not answer.
 """
 
 import hashlib
@@ -21,7 +21,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.streams import FAILURES
 
-CAPABILITY = "locks"
 ANSWER_S = 2.0  # timeout for an answer of the arbiter, and for the sync with the previous holder
 LEASE_S = 10.0  # a lock expires unless its holder renews it within this time
 RENEW_S = 3.0
@@ -62,10 +61,10 @@ class ClusterLock:
         self._leases: dict[bytes, _Lease] = {}
 
     def arbiter(self) -> HostId:
-        """Return the live host with the lowest id among those whose version of meshd has these locks."""
+        """Return the live host with the lowest id."""
         cluster = self._cluster
         others = (host for host in cluster.alive() if host not in cluster.forgotten)
-        return min([cluster.me, *(h for h in others if CAPABILITY in cluster.members[h].facts.features)])
+        return min([cluster.me, *others])
 
     @asynccontextmanager
     async def held(self, name: str, wait_s: float = WAIT_S) -> AsyncIterator[None]:

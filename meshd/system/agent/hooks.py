@@ -87,8 +87,6 @@ class Hooks:
 
     They need not remove the nftables tables in ``rulesets`` or the entries of ``routing``.
     """
-    on_stop: Sequence[Callable[[], Awaitable[None]]] = ()
-    """Functions that prepare the kernel for the next daemon, when this one stops without having left."""
     jobs: Sequence[Job] = ()
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
@@ -127,7 +125,6 @@ class Registry:
         self._spawn: Callable[[Task], None] = self._waiting_tasks.append
         self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
-        self.on_stop: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self._missing: list[Callable[[], Awaitable[list[objects.Finding]]]] = []
         self.extend_view: list[Callable[[View], View]] = []
@@ -147,7 +144,6 @@ class Registry:
             self._spawn(task)
         self._hand_over += hooks.hand_over
         self.on_leave += hooks.on_leave
-        self.on_stop += hooks.on_stop
         self.jobs += hooks.jobs
         self._missing += hooks.missing
         self.extend_view += hooks.extend_view

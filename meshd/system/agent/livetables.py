@@ -78,8 +78,6 @@ class LiveTables(Tables):
             case Kind.GRANT if change.before is not None and isinstance(change.before.body, Grant):
                 self.grants.remove(item_id)
                 self._update_subnets(change.before.body.network)
-            case Kind.CONFIRMED if item is not None:
-                self.grants.confirm(item_id)
             case Kind.MEMBER if _member_name(change.former) != _member_name(body):
                 self._hosts_by_name = None
             case Kind.FORGOTTEN:

@@ -13,7 +13,6 @@ from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.routing import HOST_TABLES, Difference, RoutingState, Wanted, may_be_ours
 from meshd.core.plan.objects import Finding
-from meshd.core.plan.reserved_numbers import EARLY_RULE_PRIORITIES
 from meshd.core.plan.routing import Entry, RouteSet, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel.rtnetlink.routing import Routing
@@ -133,12 +132,6 @@ class RouteKeeper:
             raise KernelError(
                 f"{' '.join(entry.named)} was not deleted", errno=error.errno, words=error.words
             )
-
-    def remove_early_copies(self) -> None:
-        """Delete the copies of rules that precede a VPN's, and stop repairing."""
-        rules = (each for each in self._present if isinstance(each, RoutingRule))
-        self._wanted = {}
-        self._kernel.delete([each for each in rules if each.priority in EARLY_RULE_PRIORITIES], {})
 
     def add_findings(self, findings: dict[str, list[Finding]]) -> None:
         """Add the missing, altered, surplus and foreign entries to ``findings``. Raises KernelError."""

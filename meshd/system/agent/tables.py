@@ -33,7 +33,7 @@ class Tables(ABC):
     """The records, and the lookup tables that are derived from them (livetables.py).
 
     Features only read the tables, except that address allocation reserves addresses in ``usage``, and adds
-    to ``grants`` the grants that it is writing or has confirmed.
+    to ``grants`` the grants that it is writing.
     """
 
     def __init__(self, me: HostId, boot_id: str, mark: str, store: Store) -> None:

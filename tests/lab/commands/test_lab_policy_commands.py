@@ -116,27 +116,25 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
 
 
 @pytest.mark.long
-@pytest.mark.remedy("policy-old-version")
+@pytest.mark.remedy("old-version")
 def test_a_released_version_keeps_the_records_and_is_named(lab3, overlay, shop):
     _, db, cache = shop
     first, second, _ = lab3.hosts
 
     def alarmed():
         return any(
-            re.search("not enforced on host2.*; upgrade meshd there", line)
+            re.search("host2 runs a version of meshd before.*; upgrade meshd there", line)
             for line in first.status()["health"]
         )
 
     first.json("policy", "isolate", overlay, "--select", "app=db")
+    first.json("policy", "allow", overlay, "--from", "cache", "--to", "db")
     with released_package(lab3, BEFORE_POLICY) as old:
         second.stop()
         second.start(old)
         try:
             wait_for("the alarm", NOTICED_S, alarmed)
-            assert "host2 runs a version of meshd without policy" in run(
-                first, f"policy isolate {overlay}", 1
-            )
-            first.json("policy", "allow", overlay, "--from", "cache", "--to", "db")
+            assert "host2 runs a version of meshd before" in run(first, f"policy isolate {overlay}", 1)
             wait_for("one digest", 30, lambda: first.status()["digest"] == second.status()["digest"])
         finally:
             second.stop()

@@ -17,7 +17,7 @@ from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.lab.ping import ping
 from meshctl.wgclients import launch, wgquick
 from tests.lab import wireguard
-from tests.lab.labtools import Attach, NewNetwork, lose_state, reinstall, released_package
+from tests.lab.labtools import Attach, NewNetwork, lose_state, reinstall
 from tests.lab.sites import reaches, sites
 from tests.support import advice
 from tests.support.acceleration import accelerate, is_fast, is_silent
@@ -517,36 +517,3 @@ def test_a_restore_revives_no_removed_client_unnoticed(own_lab: tuple[Lab, Lapto
     advice.ends(one, "client laptop")
     with promise("a removed client has no access"):
         assert not laptop.pings(web)
-
-
-@long
-def test_an_earlier_version_serves_beside_clients_and_keeps_their_records(
-    own_lab: tuple[Lab, Laptop],
-) -> None:
-    lab, laptop = own_lab
-    one, two = lab.hosts
-    with released_package(lab, "a8b0113") as old:
-        two.stop()
-        two.start(old)
-        db = container(lab, two, "db")
-        laptop.up(client_file(one, "blue", "laptop"))
-        laptop.reaches(db)
-        client_file(one, "blue", "phone")
-        one.json("client", "rm", "blue", "phone")
-
-        one.stop()
-        two.stop()
-        one.start(old)
-        two.start()
-        two.wait_alive(2)
-        refused = two.meshctl("client", "rm", "blue", "laptop")
-        assert (refused.returncode, "upgrade meshd there" in refused.stderr) == (1, True)
-        laptop.reaches(db)
-        one.json("detach", "blue", "--endpoint", "laptop")
-        with promise("a removed client has no access"):
-            assert not laptop.pings(db)
-
-        one.stop()
-        one.start()
-        client_file(one, "blue", "tablet")  # a lab has no systemd to restart a helper that has become idle
-        laptop.reaches(db)

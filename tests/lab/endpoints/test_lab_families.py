@@ -1,15 +1,11 @@
-"""The addresses of an endpoint are chosen family by family: by meshctl on three hosts, on a LAN, and where some of the hosts
-still run the released version."""
-
-from collections.abc import Iterator
-from pathlib import Path
+"""The addresses of an endpoint are chosen family by family: by meshctl on three hosts, and on a LAN."""
 
 import pytest
 
 from meshctl.errors import CommandError
 from meshctl.lab.cluster import Lab
-from meshctl.lab.host import SETTLE_S, wait_for
-from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost, released_package
+from meshctl.lab.host import wait_for
+from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 from tests.support.safety import promise
 
 pytestmark = pytest.mark.long
@@ -76,45 +72,3 @@ def test_on_the_lan_too(lab3: Lab, new_network: NewNetwork, attach: Attach) -> N
     ]
     assert [each.v6 for each in made] == [f"fd00:3989::{number}" for number in range(10, 13)]
     no_ping_is_lost([(one, other) for one in made for other in made if one is not other])
-
-
-@pytest.fixture
-def released(lab3: Lab) -> Iterator[Path]:
-    with released_package(lab3) as package:
-        yield package
-
-
-def test_a_host_of_the_released_version_gives_none_of_them_again_and_one_that_goes_back_neither(
-    lab3: Lab, released: Path, new_network: NewNetwork, attach: Attach
-) -> None:
-    one, two, three = lab3.hosts
-    three.stop()
-    three.start(released)
-    for host in lab3.hosts:
-        host.wait_alive(3)
-    app = new_network("--subnet", "172.16.238.0/27", "--subnet", "fd00:3989::/64")
-    made = [
-        attach(one, app, *both("10", "10")),
-        attach(two, app, *both("5", "8")),
-        attach(two, app, *both("7", "dead:beef")),
-        attach(three, app),
-    ]
-    all_reach_all(lab3, made)
-    for refused in ("fd00:3989::10", "172.16.238.16", "fd00:3989::8"):
-        with pytest.raises(CommandError):
-            attach(three, app, "--ip", refused)
-    two.stop()
-    two.start(released)
-    two.wait_alive(3)
-    made += [attach(host, app) for host in (two, three, two, three, two, three, one)]
-    taken = [ip for each in made for ip in each.ips]
-    with promise("no address is given twice"):
-        assert len({*taken}) == len(taken)
-    all_reach_all(lab3, made)
-    wait_for(
-        "all hold the same", SETTLE_S, lambda: len({host.status()["digest"] for host in lab3.hosts}) == 1
-    )
-    for host in (two, three):
-        host.stop()
-        host.start()
-        host.wait_alive(3)

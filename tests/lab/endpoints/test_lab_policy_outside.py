@@ -15,7 +15,6 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
 from tests.lab.dnssite import FIRST, FIRST6
-from tests.lab.labtools import released_package
 from tests.lab.outsidesite import (
     LINK_LOCAL,
     OTHER_PORT,
@@ -309,54 +308,3 @@ def test_an_sctp_port_is_allowed_with_its_replies(net, family):
     assert not net.allows("client", "server", "3869/sctp")
     with promise("the policy drops what it does not allow"):
         assert is_dropped(client.ns, server.ips[family], 3868)
-
-
-@pytest.mark.remedy("policy-old-rules")
-@pytest.mark.timeout(300)
-def test_a_released_host_reads_no_new_rule_as_allowing_more_and_its_own_rule_keeps_its_meaning(world, net):
-    host, web, old, named = net.one, net.run("web"), net.run("old"), net.run("internet")
-    net.serve(named.ns)
-    world.zone["api.test"] = [PUBLIC[2]]
-    net.allow("web", "internet", "--except", PUBLIC[1], "--except", PUBLIC[2])
-    net.allow("web", "internet", "--port", OTHER_PORT)
-    net.allow("web", "domain:api.test")
-    net.allow("web", "outside", "--port", f"{PORT}/sctp")
-    net.policy("isolate", "--egress")
-    assert first_packet_passes(world.zone, web.ns, "api.test", "A")
-    assert reaches(web.ns, PUBLIC[0])
-
-    def has_alarm():
-        return any(f"allow nothing on {host.name}" in line for line in net.two.status()["health"])
-
-    host.stop()
-    with released_package(world.lab, "ffeedbf2") as between:  # a host goes back one release at a time
-        host.start(between)
-        host.wait_in_sync()
-        host.stop()
-    with released_package(world.lab, "a8b0113") as released:
-        try:
-            host.start(released)
-            host.wait_in_sync()
-            host.json("policy", "allow", net.name, "--from", "old", "--to", "internet")
-            assert reaches(old.ns, named.ips[0])
-            wait_for("the earlier version's table is in force", 60, lambda: is_dropped(web.ns, PUBLIC[0]))
-            with promise("the policy drops what it does not allow"):
-                assert [ip for ip in (*PUBLIC[:3], PRIVATE, *named.ips) if not is_dropped(web.ns, ip)] == []
-            query = {"from": "web", "to": "internet", "port": str(OTHER_PORT), "network": net.name}
-            assert not host.get("policy", "test", **query)["allowed"]
-            wait_for("the alarm", 60, has_alarm)
-            refused = net.two.meshctl(
-                "policy", "allow", net.name, "--from", "web", "--to", "domain:other.test"
-            )
-            assert (refused.returncode, host.name in refused.stderr) == (1, True)
-        finally:
-            host.stop()
-            host.start()
-    host.wait_in_sync()
-    wait_for("the alarm ends", 60, lambda: not has_alarm())
-    assert reaches(web.ns, PUBLIC[0])
-    with promise("the policy drops what it does not allow"):
-        assert is_dropped(web.ns, named.ips[0])
-    assert reaches(old.ns, named.ips[0])
-    with promise("the policy drops what it does not allow"):
-        assert is_dropped(old.ns, PUBLIC[0])

@@ -243,7 +243,7 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
         assert not arrived
 
 
-@pytest.mark.parametrize("commit", ["ffeedbf2", "30fb2b0d"])
+@pytest.mark.parametrize("commit", ["5d646a5f", "ffeedbf2", "30fb2b0d"])
 def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, commit):
     site = make_site()
     host, calls = site.one, []

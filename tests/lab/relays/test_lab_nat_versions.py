@@ -8,7 +8,7 @@ from meshctl.lab import homes, wires
 from meshctl.lab.cluster import HOST_VARIABLE
 from meshctl.lab.homes import Home
 from tests.lab.labtools import released_package
-from tests.lab.sites import TWO_SERVERS, member, reaches, sites, talk
+from tests.lab.sites import TWO_SERVERS, member, sites, talk
 from tests.support.advice import ends, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -29,7 +29,7 @@ def knows_of(host, other):
     return other.name in names or other.address in run(host, "nft list ruleset")
 
 
-@pytest.mark.remedy("nat-refused", "nat-unsupported")
+@pytest.mark.remedy("nat-refused")
 def test_a_host_behind_nat_joins_only_once_the_released_host_is_upgraded(tmp_path):
     with sites(tmp_path, 4, TWO_SERVERS, bare=True) as site, released_package(site.lab, BEFORE_RELAYS) as old:
         server, released, one, other = site.hosts
@@ -50,20 +50,6 @@ def test_a_host_behind_nat_joins_only_once_the_released_host_is_upgraded(tmp_pat
         released.start()
         site.all_alive()
         containers += [site.attach(host, "blue", f"c{host.number}") for host in (one, other)]
-        talk(*containers)
-        for host in site.hosts:
-            ends(host)
-
-        # Nothing can refuse a rollback. The other hosts keep working, and name the host.
-        released.stop()
-        released.start(old)
-        named = printed(server, r"too old to reach hosts behind NAT \(host3, host4\); upgrade meshd on (\w+)")
-        assert named == "host2"
-        talk(*containers[:2])
-        talk(containers[0], *containers[2:])
-        reaches(one, other, "relay", server)
-        released.stop()
-        released.start()
         talk(*containers)
         for host in site.hosts:
             ends(host)
@@ -90,6 +76,8 @@ def test_a_host_with_forwarded_ports_joins_released_hosts_once_it_advertises_its
         assert member(released, home)["address"] == site.public(home)
         released.json("network", "create", "plain")
         talk(*(site.attach(host, "plain", f"p{host.number}") for host in site.hosts))
+        released.stop()
+        released.start()
         talk(*site.containers("blue"))
         for host in site.hosts:
             ends(host)

@@ -15,7 +15,6 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import released_package
 from tests.lab.sites import TWO_SERVERS, sites
 from tests.support.lab_lanaddress import (
     ADDRESSES,
@@ -37,7 +36,6 @@ from tests.support.safety import promise
 from tests.support.sockets import Server, ask
 
 V4, V6 = ADDRESSES
-WITHOUT_LAN_ADDRESSES = "ffeedbf2"  # 0.2.1559
 FLAGS = [f"--lan-address={ip}" for ip in ADDRESSES]
 CLIENTS = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 
@@ -407,24 +405,6 @@ def test_the_holders_macvlan_containers_are_told_to_use_the_services_network(
     holder.json("attach", overlay, "--netns", caller.ns, "--ifname", "eth1")
     wait_until_served(caller.ns, service["ips"], 80)
     holder.json("detach", overlay, "--netns", caller.ns)
-
-
-@pytest.mark.long
-def test_a_released_version_is_named_and_a_holder_can_roll_back(lab3, site, holder, tmp_path):
-    peer = others(lab3, holder)[0]
-    with released_package(lab3, WITHOUT_LAN_ADDRESSES) as package, asking(lab3.lan) as failures:
-        holder.stop()
-        holder.start(package)
-        wait_for_warning(peer, "its version of meshd cannot move it")
-        done = peer.meshctl("service", "update", "web", *FLAGS, "--lan-address=192.0.2.51")
-        assert f"{holder.name} runs a version of meshd without lan-address" in done.stderr
-        assert [answering(lab3, ip, tmp_path) for ip in ADDRESSES] == [{mac_of(holder.ns)}] * 2
-        holder.json("service", "update", "web", "--spread")
-        wait_for("the update", MOVED_S, lambda: peer.get("services", "web")["spread"])
-        holder.stop()
-        holder.start()
-        assert wait_for_holder(lab3.hosts) is holder
-    assert failures == {}
 
 
 @pytest.mark.long

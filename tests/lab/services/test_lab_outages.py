@@ -6,12 +6,10 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from meshctl.client import Client
-from meshctl.errors import Failed
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import lose_state, released_package
+from tests.lab.labtools import lose_state
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, set_br_netfilter, site_in
 from tests.support.sockets import ask, connect, exchange
 
@@ -109,60 +107,6 @@ def test_each_side_of_a_partition_uses_its_own_backends_and_one_of_two_creations
             each.name for _, each in sides.values()
         }
     one.json("service", "rm", "twin")
-
-
-def test_a_host_that_rolls_back_blocks_new_services_and_assigns_no_services_address(lab3, site, new_network):
-    one, two, _ = lab3.hosts
-    network = new_network("--subnet", "10.77.0.0/24")
-    backend, service = site.backend(two, network), site.create(network)
-    (address,) = service["ips"]
-    with released_package(lab3, "829bd4e") as package:
-        one.stop()
-        one.start(package)
-        try:
-            one.wait_alive(3)
-            create = ("service", "create", network, "other", "--port", "80")
-            wait_for("the rollback", SPREAD_S, lambda: old_version(two, one))
-            assert f"{one.name} runs a version of meshd without services" in two.meshctl(*create).stderr
-            request = {"network": network, "netns": {"cookie": 1 << 40}}
-            with pytest.raises(Failed, match=address):
-                Client(str(one.socket)).post("endpoints", body={**request, "ips": [address]})
-            assert ask(backend.ns, address, 80) == (backend.name, address)
-        finally:
-            one.stop()
-            one.start()
-    site.spread(service)
-    assert one.get("services", "web")["ips"] == [address]
-
-
-def test_a_host_that_rolls_back_does_not_run_a_check_without_its_settings(lab3, site, overlay):
-    one, two, _ = lab3.hosts
-    backend, service = site.backend(two, overlay), site.create(overlay, check="tcp timeout=5s")
-
-    def reason():
-        return one.get("services", service["id"])["backends"][0]["reason"]
-
-    wait_for("the check passes", SPREAD_S, lambda: not reason())
-    with released_package(lab3, "a8b0113") as package:
-        two.stop()
-        two.start(package)
-        try:
-            wait_for("it is unchecked", NOTICED_S, lambda: "first health check" in reason())
-            assert "without checks" in one.meshctl("service", "update", "web", "--check", "https").stderr
-            address = service["ips"][0]
-            wait_for(
-                "it is the last resort", SPREAD_S, lambda: ask(backend.ns, address, 80)[0] == backend.name
-            )
-        finally:
-            two.stop()
-            two.start()
-    wait_for("the check passes again", NOTICED_S, lambda: not reason())
-
-
-def old_version(observer, host):
-    """Return whether the observer has heard the host's latest start."""
-    seen, own = ({each["name"]: each for each in at.get("members")}[host.name] for at in (observer, host))
-    return seen["incarnation"] == own["incarnation"]
 
 
 def test_a_host_that_leaves_keeps_nothing_of_the_services(tmp_path):

@@ -8,7 +8,6 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
-from tests.lab.labtools import released_package
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
@@ -239,36 +238,3 @@ def test_a_policy_judges_the_callers_of_applied_ranges_on_an_address(
                         ip,
                     )
         assert {who(lab3.lan, ip, 21000) for ip in addresses(two)} == {REFUSED}
-
-
-def test_a_host_that_is_rolled_back_leaves_a_port_with_an_address_closed(lab3, site, overlay):
-    one, two, three = lab3.hosts
-    backend, own = site.backend(two, overlay), addresses(two)[0]
-    published = [f"{addresses(one)[0]}:8080:80", f"{own}:8080:80", "8081:80"]
-    bound = dict(enumerate(("192.0.2.0/24", f"[{addresses(two)[1]}]", "127.0.0.1", "0.0.0.0"), start=8082))
-    published += [f"{where}:{port}:80" for port, where in bound.items()]
-    service = site.create(overlay, published=published, spread=True)
-    wait_until_open(lab3.lan, own, 8080, backend.name)
-    with released_package(lab3, "a8b0113") as released:
-        two.stop()
-        try:
-            two.start(released)
-            two.wait_in_sync()
-            wait_until_open(lab3.lan, own, 8080, REFUSED)
-            ways = [(two.ns, "127.0.0.1"), *((lab3.lan, ip) for ip in addresses(two))]
-            assert {who(ns, ip, port) for ns, ip in ways for port in (8080, *bound)} == {REFUSED}
-            assert who(lab3.lan, own, 8081) == who(lab3.lan, addresses(one)[0], 8080) == backend.name
-            assert two.meshctl("service", "update", "web", "--affinity").returncode == 1
-            widen = ("service", "update", "web", "--publish", "192.0.2.0/24:8080:80")
-            wait_for(
-                "the hosts to agree",
-                SPREAD_S,
-                lambda: len({each.status()["digest"] for each in lab3.hosts}) == 1,
-            )
-            refused = three.meshctl(*widen)
-            assert (refused.returncode, two.name in refused.stderr) == (1, True)
-        finally:
-            two.stop()
-            two.start()
-    wait_until_open(lab3.lan, own, 8080, backend.name)
-    assert two.get("services", service["id"])["published"] == service["published"]

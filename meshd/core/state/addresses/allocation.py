@@ -18,7 +18,6 @@ import msgspec
 
 from meshd import shell
 from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import Block, GrantBook
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
@@ -107,31 +106,21 @@ def choose(
 
     A host that keeps more than its part of KEPT_SHARE takes a kept index rather than ask for a block.
 
-    ``tried`` holds the hosts not to ask, because they are down or have already refused. If it includes
-    ``me``, blocks whose grant is not confirmed yet (confirm.py) are skipped instead of waited for.
+    ``tried`` holds the hosts not to ask, because they are down or have already refused.
 
-    Raises NeedBlock if another host should be asked for a block, Unconfirmed if the caller should wait for a
-    grant's confirmation, and Unavailable if no address can be obtained. Raises Conflict if ``want`` is in
-    use, and BadRequest if it is reserved.
+    Raises NeedBlock if another host should be asked for a block, and Unavailable if no address can be
+    obtained. Raises Conflict if ``want`` is in use, and BadRequest if it is reserved.
     """
     use = usage.of(space.network)
     if want is not None:
         return _choose_requested(space, book, use, me, want, mine, tried, name_of)
-    had = book.owned(space.network, me)
-    valid = [block for block in had if book.valid(block.grant)]
-    owned = [block for block in valid if block.grant not in book.provisional]
+    all_blocks = book.owned(space.network, me)
+    owned = [block for block in all_blocks if block.grant not in book.provisional]
     if (index := _never_used(space, owned, use)) is not None:
         return index
     cooled = _least_recently_released(space, owned, use)
     if cooled is not None and now - use.released[cooled] >= COOLDOWN_S:
         return cooled
-    waiting = [
-        block
-        for block in had
-        if block not in valid and space.usable(*space.auto_part(block.start, block.end))
-    ]
-    if waiting and me not in tried:
-        raise Unconfirmed(f"space of network {space.name}", [block.grant for block in waiting])
     others = [holding for holding in free_space_by_owner(space, book, usage) if holding.owner != me]
     kept = _kept_for_return(space, owned, use)
     is_hoarding = len(kept) * (len(others) + 1) > KEPT_SHARE * (space.auto[1] - space.auto[0])
@@ -141,8 +130,8 @@ def choose(
     if askable:
         what = f"this host has no free address in network {space.name}"
         raise NeedBlock(what, askable, size=space.size)
-    inherited = (_never_used(space, valid, use), _least_recently_released(space, valid, use))
-    for last in (cooled, *kept[:1], *inherited, *_kept_for_return(space, valid, use)[:1]):
+    inherited = (_never_used(space, all_blocks, use), _least_recently_released(space, all_blocks, use))
+    for last in (cooled, *kept[:1], *inherited, *_kept_for_return(space, all_blocks, use)[:1]):
         if last is not None:
             return last
     raise _exhausted_error(space, book, [holding for holding in others if holding.free], name_of)
@@ -170,8 +159,6 @@ def _choose_requested(
         raise _no_owner_error(ip, space, book, want, name_of)
     owner, leaf = found
     if owner == me:
-        if not book.valid(leaf.grant):
-            raise Unconfirmed(ip, [leaf.grant])
         return want
     if owner == SERVICES:
         raise Unavailable(f"{ip} is reserved for a service", "choose another address")

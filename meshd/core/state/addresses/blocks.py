@@ -10,7 +10,6 @@ awaits anything, then write them to the journal, and only then send them.
 from collections.abc import Collection, Iterator, Sequence
 
 from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import Block, GrantBook, grant_item
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.spans import floor_power_of_two, gaps, highest_aligned
@@ -94,8 +93,7 @@ def transfer(
     If an earlier grant to ``to`` is completely unused, the reply was presumably lost, so that grant is
     returned again.
 
-    Raises Unavailable, or Unconfirmed if this host's own grant is not confirmed yet (confirm.py). Nothing is
-    changed in either case.
+    Raises Unavailable, with nothing changed.
     """
     if exact is not None:
         return [_grant_exact_range(book, space, me, to, exact, exact + max(1, size), busy, alive)]
@@ -107,16 +105,9 @@ def transfer(
             return [grant_item(grant)]
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
-    waiting: list[Block] = []
     for leaf in book.owned(space.network, me):
         parts = gaps(*space.auto_part(leaf.start, leaf.end), barriers)
-        found = [(leaf, start, end) for start, end in parts if space.usable(start, end)]
-        if found and book.valid(leaf.grant):
-            free += found
-        elif found:
-            waiting.append(leaf)
-    if not free and waiting:
-        raise Unconfirmed(f"space of network {space.name}", [leaf.grant for leaf in waiting])
+        free += [(leaf, start, end) for start, end in parts if space.usable(start, end)]
     if not free:
         raise Unavailable(_nothing_to_give(book, space, me), "ask another owner, or remove endpoints")
 
@@ -191,8 +182,6 @@ def _grant_exact_range(
         raise Unavailable(f"{space.text(taken)} of network {space.name} is in use or was just released")
     if space.why_reserved(start) is not None and not space.usable(start, end):
         raise Unavailable(f"{what} of network {space.name} is reserved: {space.why_reserved(start)}")
-    if not book.valid(leaf.grant):
-        raise Unconfirmed(f"{what} of network {space.name}", [leaf.grant])
     return grant_item(Grant(space.network, start, end - start, to, me, leaf.grant))
 
 

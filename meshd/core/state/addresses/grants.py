@@ -165,8 +165,6 @@ class GrantBook:
         self._empty_space = _AddressSpace()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
         """Grants that are stored but have no effect, each with the reason."""
-        self.confirmed: set[GrantId] = set()
-        """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
         self.provisional: set[GrantId] = set()
         """The grants by which this host inherited blocks from a forgotten host. These blocks are used last,
         in case the removal of that host is undone.
@@ -296,18 +294,6 @@ class GrantBook:
         """
         return self._space_of(self._grants[key].network).chain[key] if self.held(key) else ()
 
-    def confirmers(self, key: GrantId) -> frozenset[HostId]:
-        """Return the hosts that must have a grant on disk before its owner may use it.
-
-        These are the hosts that could inherit the block, except the granting host, which has already stored
-        the grant. A network's first grant has no confirmers.
-        """
-        grant = self._grants.get(key)
-        if grant is None or grant.parent == NO_PARENT or not self.held(key):
-            return frozenset()
-        ground = self._space_of(grant.network)
-        return frozenset({*ground.successors, *ground.chain[grant.parent]} - {grant.donor, grant.owner})
-
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
         """Return a network's successors: those named in its first grant, then those appointed later."""
         return self._space_of(network).successors
@@ -319,14 +305,6 @@ class GrantBook:
     def uncontested_grants(self, network: NetworkId) -> list[GrantId]:
         """Return a network's grants that are in force and contain no index that was granted twice."""
         return [key for key in self._space_of(network).chain if self.is_uncontested(key)]
-
-    def confirm(self, key: GrantId) -> None:
-        """Record that all confirmers have stored a grant to this host, so that its block may be used."""
-        self.confirmed.add(key)
-
-    def valid(self, key: GrantId) -> bool:
-        """Return whether one of this host's grants is confirmed or needs no confirmation."""
-        return key in self.confirmed or not self.confirmers(key)
 
     def opened(self, network: NetworkId) -> list[Grant]:
         """Return the grants that added subnets to a network, oldest first."""
@@ -367,7 +345,7 @@ class GrantBook:
                 yield self._grants[key].owner, Block(start, end - start, key, len(ground.chain[key]) - 1)
 
     def owned(self, network: NetworkId, host: HostId) -> list[Block]:
-        """Return a host's blocks in ascending order, including those whose grant is not confirmed yet."""
+        """Return a host's blocks in ascending order."""
         if network not in self._held_in:
             return []
         ground = self._space_of(network)

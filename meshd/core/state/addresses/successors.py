@@ -51,7 +51,7 @@ def appointment_grant(
     if len(there) >= SUCCESSORS:
         return None
     owner, first = book.block_of(network, 0) or (None, None)
-    if first is None or owner != me or not book.valid(first.grant):
+    if first is None or owner != me:
         return None
     # This function runs for every network every few seconds, so the costly scan of all hosts comes last.
     others = {*hosts} - there - {*gone, me}

@@ -2,15 +2,14 @@
 
 from meshd import shell
 from meshd.alarms import AlarmKind
-from meshd.core.state import capabilities
 from meshd.core.state.networks.allowed import FORWARDING
 from meshd.errors import Conflict
 from meshd.features.hosts import queries
-from meshd.features.policy.enforce.propagation import CAPABILITY
 from meshd.features.policy.model import requests
 from meshd.features.policy.model.records import Policies
 from meshd.features.policy.model.requests import POSES
-from meshd.model import EndpointId, Kind, Network, NetworkId, text_first, text_id
+from meshd.model import EndpointId, Network, NetworkId, text_first, text_id
+from meshd.system.agent import minimum_version
 from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -19,16 +18,20 @@ from meshd.system.agent.tables import Tables
 QUERY = Query("policy-forwarders", NetworkId, list[str])
 NAMED_MAX = 5
 
-OLD_MEMBER = AlarmKind("policy-old-version", check="policy", fatal=True)
 FORWARDER = AlarmKind("policy-forwarding", check="policy", fatal=True)
 
 
+def check_versions(tables: Tables, network: Network) -> None:
+    """Raise OldVersion if a member might ignore an addition to a network's policy."""
+    if network.driver != "bridge":  # such a network exists only on this host
+        minimum_version.require(tables, f"change the policy of {network.name}")
+
+
 async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Network) -> None:
-    """Raise Conflict, with the reason, if an isolation on a network could not be enforced."""
+    """Raise Conflict or OldVersion if an isolation on a network could not be enforced."""
     requests.check_enforceable(network)
     action = f"isolate endpoints on {network.name}"
-    if network.driver != "bridge":
-        capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), action)
+    check_versions(cluster, network)
     hosts = cluster.endpoints.hosts_on(network_id) & cluster.members.keys()
     answers, _ = await queries.ask_live(cluster, hosts, QUERY, network_id)
     found = sorted(f"{name} on {cluster.host_name(host)}" for host in answers for name in answers[host])
@@ -52,18 +55,10 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
 
 
 def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
-    """Raise alarms if a host's old meshd, or a local endpoint that forwards packets, undermines isolation."""
+    """Raise an alarm if a local endpoint that forwards packets undermines isolation."""
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in tables.networks
     ]
-    shared = sorted(tables.networks[id_].name for id_ in isolated if tables.store.get(Kind.NETWORK, id_))
-    old = capabilities.members_lacking(CAPABILITY, tables.members.values(), tables.gone()) if shared else []
-    alarm = OLD_MEMBER(
-        f"the policy of {text_first(shared, NAMED_MAX)} is not enforced on "
-        f"{tables.host_names(member.id for member in old)}, whose version of meshd has no policy",
-        "upgrade meshd there",
-    )
-    alarms.update(OLD_MEMBER, alarm if old else None)
     found = {id_: tables.endpoints[id_] for network in isolated for id_ in _forwarders(tables, network)}
     names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
     detach = [

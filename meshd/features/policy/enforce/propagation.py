@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from meshd.core.state import capabilities
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
 from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key
@@ -12,7 +11,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
 
-CAPABILITY = "policy"
 # How long a host that is asked to confirm a change waits for the records. This is enough time for
 # anti-entropy to replace a lost gossip datagram.
 ARRIVES_S = 4.0
@@ -25,10 +23,8 @@ QUERY = Query("policy-has", _Stamps, str)
 
 
 def policy_hosts(tables: Tables) -> set[HostId]:
-    """Return the hosts whose version of meshd supports network policy, including unreachable hosts."""
-    gone = tables.gone()
-    old = capabilities.members_lacking(CAPABILITY, tables.members.values(), gone)
-    return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
+    """Return the hosts that must enforce network policy, including unreachable ones."""
+    return (tables.members.keys() - tables.gone()) | {tables.me}
 
 
 class Rollout:

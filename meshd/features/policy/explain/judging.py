@@ -20,7 +20,6 @@ from meshd.features.policy.audit.otherpolicy import Flows, Opinion
 from meshd.features.policy.audit.suggest import Suggester
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
-from meshd.features.policy.enforce.newrules import CAPABILITY
 from meshd.features.policy.explain import kubecalls, kubeservices, published
 from meshd.features.policy.explain.examine import (
     FlowEnd,
@@ -103,9 +102,6 @@ async def _resolved(
     if address_peer(cluster.networks[network], ip).role is not Role.OUTSIDE:
         return {}
     hosts = {each.host for each in callers} & cluster.members.keys()
-    hosts = {
-        each for each in hosts if each == cluster.me or CAPABILITY in cluster.members[each].facts.features
-    }
     answers, silent = await queries.ask_live(cluster, hosts, replies.QUERY, (network, ip))
     if silent:
         raise Unavailable(

@@ -16,7 +16,7 @@ from meshd.features.networks.manifest import NetworkSection, Target
 from meshd.features.policy import twins
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.enforce import enforceable, newrules
+from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.explain import judging
 from meshd.features.policy.manifest import checks, document
 from meshd.features.policy.manifest.document import Wanted
@@ -90,8 +90,9 @@ class PolicySection(Section):
             if missing(new.isolations, old.isolations):
                 with source.at("network", network.name, "isolate"):
                     await enforceable.check_isolation(cluster, change.target.id, network)
-            with source.at("network", network.name, "allow"):
-                newrules.check(cluster, network, (new.rules[id_] for id_ in new.rules.keys() - old.rules))
+            if to_write(new.isolations, old.isolations) or missing(new.rules, old.rules):
+                with source.at("network", network.name):
+                    enforceable.check_versions(cluster, network)
 
     def steps(self) -> Steps:
         now_ms = self._ctx.cluster.clock.wall_ms()

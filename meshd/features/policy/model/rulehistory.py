@@ -5,11 +5,9 @@ versions of meshd ignore a rule with a field that they do not know. So its list 
 with the rule's id and version. A rule that replaced nothing needs none.
 """
 
-from meshd.core.state import edits
+from meshd.core.state import capabilities, edits
 from meshd.model import Item, Kind, RuleHistory
 from meshd.system.agent.tables import Tables
-
-CAPABILITY = "rule-history"
 
 
 def split(edit: Item) -> list[Item]:
@@ -30,6 +28,6 @@ def with_history(tables: Tables, edit: Item) -> Item:
     if history is not None and history.version == edit.version:
         return edits.with_seen(edit, edits.seen_by(history))
     writer = tables.members.get(edit.version.writer)
-    if writer is not None and CAPABILITY in writer.facts.features:
+    if writer is not None and not capabilities.is_too_old(writer):
         return edits.with_seen(edit, [edit.version])
     return edit

@@ -6,7 +6,7 @@ ports serve and high ports call, except for those in the sets ``serving`` and ``
 ``adopt`` reads those sets only for the bridge ports that it had isolated (set ``legacy``), and only for
 connections that have no entry yet.
 
-``roles`` keeps the sets current. It stays because the table's text must equal that of release 0.2.1559. After
+``roles`` keeps the sets current. It stays because the table's text must equal that of release 0.2.1807. After
 a rollback, that release would otherwise recreate the table, and lose the connections that open meanwhile.
 """
 

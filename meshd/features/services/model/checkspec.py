@@ -11,7 +11,6 @@ from typing import NamedTuple
 from meshd.errors import BadRequest
 
 CHECK_MAX_CHARS = 255  # the length limit of the record's field (model.Short)
-CAPABILITY = "checks"
 SETTINGS = ("host", "timeout", "interval", "failures", "successes")
 LABEL_KEYS = ("check", *(f"check-{name}" for name in SETTINGS))
 """The check's keys in a container's label. They are also the names of its `meshctl service` flags."""
@@ -98,11 +97,6 @@ def is_target(text: str) -> bool:
     """Return whether a text is a check without settings."""
     found = _FORM.fullmatch(text)
     return found is not None and not (found[1] == "tcp" and found[3]) and 1 <= int(found[2] or 1) <= 65535
-
-
-def is_extended(text: str) -> bool:
-    """Return whether only hosts with CAPABILITY can run a check. ``text`` is as a record stores it."""
-    return text.startswith("https") or " " in text
 
 
 def from_label(values: Mapping[str, Iterable[str]]) -> str:

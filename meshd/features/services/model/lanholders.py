@@ -6,8 +6,8 @@ import msgspec
 
 from meshd import shell
 from meshd.core.plan import names
+from meshd.core.state import capabilities
 from meshd.core.swim.members import State
-from meshd.features.services.model.lanspec import CAPABILITY
 from meshd.model import HostId, Kind, LanClaim, LanClaims, text_ip, text_mac
 from meshd.system.agent.tables import Tables
 
@@ -38,7 +38,7 @@ def all_claims(tables: Tables) -> dict[bytes, dict[HostId, LanClaim]]:
 def takes_part(tables: Tables, host: HostId) -> bool:
     """Return whether a host's daemon is alive and knows LAN addresses, so that its claims are current."""
     member = tables.members[host]
-    return member.state is State.ALIVE and CAPABILITY in member.facts.features
+    return member.state is State.ALIVE and not capabilities.is_too_old(member)
 
 
 def holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:
@@ -90,11 +90,6 @@ def _held(tables: Tables, text: str, host: HostId, live: dict[HostId, LanClaim])
         # Without the address, the table's rules would turn the host's requests for it into announcements.
         delete = shell.command("ip", "address", "flush", "to", whole)
         delete += " && " + shell.command("nft", "flush", "table", *table)
-        if CAPABILITY not in tables.members[host].facts.features:
-            reason = f"{name} still answers for the address, but its version of meshd cannot move it"
-            return LanHolder(
-                text, name, "unattended", reason, f"upgrade meshd on {name}, or run there: {delete}"
-            )
         reason = (
             f"{name} still answers for the address, but its daemon does not, so its backends may be outdated"
         )

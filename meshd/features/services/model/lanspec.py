@@ -9,7 +9,6 @@ from meshd.core.plan import portranges
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.errors import BadRequest, Conflict
 
-CAPABILITY = "lan-address"
 PER_SERVICE_MAX = 8
 PER_CLUSTER_MAX = 128
 

@@ -146,18 +146,6 @@ def settings_of(service: Service) -> Settings:
     return Settings(*(getattr(service, name) for name in Settings._fields))
 
 
-def capabilities_for(settings: Settings) -> dict[str, str]:
-    """Map each option that not every version of meshd knows to the capability that hosts need for it."""
-    found = {"--spread": "port-options"} if settings.spread else {}
-    for option, texts in (("--port", settings.ports), ("--publish", settings.published)):
-        found |= {
-            f"{option} {each}": "port-options" for each in portranges.parse_known(texts) if not each.is_plain
-        }
-    if checkspec.is_extended(settings.check):
-        found[f"--check '{settings.check}'"] = checkspec.CAPABILITY
-    return found | {f"--lan-address {each}": lanspec.CAPABILITY for each in settings.lan_addresses}
-
-
 def check_network(network: Network, settings: Settings) -> None:
     """Raise BadRequest if the network cannot have a service with these settings."""
     if network.driver in LAN_DRIVERS:

@@ -81,7 +81,6 @@ class HostAccess:
         )
         self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
         self._marked: set[NetworkId] = set()
-        self._routed: set[Entry] | None = None
 
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
@@ -131,11 +130,7 @@ class HostAccess:
                 rules.key("devices", names.host(id_)): b"",
             }
         rules.put("networks", found)
-        if (
-            entries := {*self._entries()}
-        ) != self._routed:  # a late check must not undo services/balancing/handover.py
-            self._routed = entries
-            self.routes.put("networks", entries)
+        self.routes.put("networks", self._entries())
         if self._marked != before:
             await self._cluster.reconciler.settled()  # ``flows`` needs to know whether the kernel took them
 

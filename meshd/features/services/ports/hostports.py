@@ -11,11 +11,11 @@ from meshd.core.plan import portranges, publish
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.publish import PortIndex, Publication
 from meshd.core.plan.service_devices import Served
-from meshd.core.state import capabilities
 from meshd.errors import Conflict
 from meshd.features.hosts import queries
 from meshd.features.services.model import lanspec
 from meshd.model import HostId, Kind, Service, text_first
+from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.kernel.firewall.nft import ForeignPort
@@ -126,7 +126,8 @@ async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[Hos
         return []
     question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))
     answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
-    too_old = {each.id for each in capabilities.members_lacking("port-options", cluster.members.values(), ())}
+    # A member that is too old ignores the question's address, and so never reports it as absent.
+    too_old = {member.id for member in minimum_version.old_members(cluster)}
     return [host for host, absent in answers.items() if not absent and host not in too_old]
 
 

@@ -175,10 +175,6 @@ class Reconciler:
         await self.in_kernel_thread(self._forwarding.remove)
         await self.in_kernel_thread(self._writer.routes.remove, self._route_sets.release())
 
-    async def remove_early_copies(self) -> None:
-        """Delete the copies of routing rules that precede a VPN's, just before exiting."""
-        await self.in_kernel_thread(self._writer.routes.remove_early_copies)
-
     async def release_forwarding(self) -> None:
         """Before the daemon exits, turn off the forwarding that it turned on, unless a network needs it."""
         await self.in_kernel_thread(self._writer.release_forwarding)

@@ -18,9 +18,7 @@ SECOND = Subnet("10.2.0.0/24", "10.2.0.1", 256)
 
 def blue(hosts, *subnets, successors=0, granted=True, fakes=None, **fields):
     """Return hosts with a network that is all the first one's. The last ones are its ``successors``."""
-    found = World(
-        hosts, features=(), **(fakes or {})
-    ).hosts  # an earlier version, whose grants need confirmation
+    found = World(hosts, **(fakes or {})).hosts
     creator = found[0].me
     item = Item(
         Kind.NETWORK,
@@ -37,7 +35,7 @@ def blue(hosts, *subnets, successors=0, granted=True, fakes=None, **fields):
 
 
 def give(to, start, size):
-    """Hand a block on, and tell all hosts. It is not confirmed yet."""
+    """Hand a block on, and tell all hosts."""
     donor, block = to.grants.block_of(NET, start)
     item = grant_item(Grant(NET, start, size, to.me, donor, block.grant))
     for host in to.world.hosts:

@@ -2,8 +2,6 @@
 
 import pytest
 import trio
-from structlog.testing import capture_logs
-from trio.testing import wait_all_tasks_blocked
 
 from meshd.core.node.sync_status import ROLLED_BACK
 from meshd.core.state.addresses.grants import grant_item
@@ -11,12 +9,11 @@ from meshd.core.state.addresses.singles import tombstone_index
 from meshd.errors import Conflict, Unavailable
 from meshd.features.addresses import answers
 from meshd.features.addresses.answers import grant_or_refuse
-from meshd.features.addresses.confirmations import Confirmations
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
-from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
+from meshd.model import NO_PARENT, Grant, Item, Kind, Released, Version
 from tests.support.world import attach
 from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue, give
 
@@ -24,14 +21,13 @@ from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue, giv
 @pytest.fixture
 def hosts():
     """The creator, a host without space and two successors. What they send is kept in ``said``."""
-    found = blue(4, successors=2, fakes={"GrantRequests": GrantRequests, "Confirmations": Confirmations})
+    found = blue(4, successors=2, fakes={"GrantRequests": GrantRequests})
     for host in found:
         host.world.gossip = False
         host.said, host.clock.now = [], trio.current_time
         host.peers.send = lambda to, messages, host=host: host.said.append(
             (host.host_name(to), list(messages))
         )
-        host.holds = host.features.addresses.confirmations
     return found
 
 
@@ -165,9 +161,7 @@ async def test_a_late_word_for_a_wait_that_has_ended_wakes_no_other(hosts, autoj
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "doubt begins", "doubt ends", "given twice"])
-async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk_has_written(
-    hosts, meanwhile
-):
+async def test_grant_is_confirmed_only_if_uncontested_before_and_after_the_disk_write(hosts, meanwhile):
     one, two, three, four = hosts
     grant = give(two, 8, 4)
 
@@ -185,93 +179,7 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
 
-@pytest.fixture
-async def taker(hosts, nursery):
-    """A host that was idle and has just been given the block ``key``."""
-    two = hosts[1]
-    nursery.start_soon(two.features.addresses.confirmations.run, two)
-    await trio.sleep(1)
-    two.key = give(two, 8, 4).id
-    two.features.addresses.confirmations.watch(two.key)
-    return two
-
-
-def confirm(taker, *hosts):
-    for host in hosts:
-        taker.holds.note_confirmed(host.me, Held((taker.key,)))
-
-
-async def test_confirmers_get_a_moment_to_hear_of_a_grant_and_their_word_counts_at_once(
-    hosts, taker, autojump_clock
-):
-    await trio.sleep(0.09)
-    assert taker.said == []
-    await trio.sleep(0.02)
-    assert sorted(to for to, _ in taker.said) == ["host3", "host4"]
-    confirm(taker, *hosts[2:])
-    await wait_all_tasks_blocked()
-    assert taker.disk.batches == [[Item(Kind.CONFIRMED, taker.key, Version(0, 0, taker.me), Confirmed(NET))]]
-    woken = []
-    taker.gone = lambda: woken.append(trio.current_time()) or set()
-    await trio.sleep(5)
-    assert woken == [], "nothing is left to ask about"
-
-
-@pytest.mark.parametrize("disk_full", [False, True])
-async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_word(
-    hosts, taker, disk_full, autojump_clock
-):
-    async def speak():
-        await wait_all_tasks_blocked()
-        assert len(taker.said) == 2
-        confirm(taker, *hosts[2:])
-
-    taker.disk.full = disk_full
-    with capture_logs() as logged:
-        assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
-            None,
-            set(),
-        ]
-        await wait_all_tasks_blocked()
-    assert trio.current_time() == 1
-    assert [line["event"] for line in logged] == ["could not save the confirmed grants"] * disk_full
-
-
-@pytest.mark.parametrize(("down", "waited"), [(1, 2), (2, 0)])
-async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
-    hosts, taker, down, waited, autojump_clock
-):
-    taker.world.down.update(host.me for host in hosts[-down:])
-    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {
-        host.me for host in hosts[2:]
-    }
-    assert trio.current_time() == 1 + waited
-    assert "host4" not in dict(taker.said)
-
-
-async def test_a_confirmer_that_answers_during_the_wait_is_not_named(hosts, taker, autojump_clock):
-    *_, three, four = hosts
-
-    async def speak():
-        await trio.sleep(0.5)
-        confirm(taker, three)
-
-    assert await at_once(taker.features.addresses.confirmations.settled(taker, [taker.key]), speak()) == [
-        None,
-        {four.me},
-    ]
-
-
-async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
-    *_, three, four = hosts
-    taker.forgotten[four.me] = None
-    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == {three.me}
-    confirm(taker, three)
-    assert await taker.features.addresses.confirmations.settled(taker, [taker.key]) == set()
-    assert taker.grants.valid(taker.key)
-
-
-async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_each_network(hosts):
+async def test_confirmation_lists_all_known_grants_and_each_networks_successors(hosts):
     one, two, three, _ = hosts
     keys, namings = [], set()
     for network in (b"a" * 16, b"b" * 16):
@@ -297,29 +205,3 @@ async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
     network, place = tombstone_index(NET, ended.body.index)
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, network, 1, exact=True, start=place))
     assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
-
-
-async def test_grants_that_are_waited_for_together_are_sent_and_written_down_together(
-    hosts, nursery, autojump_clock
-):
-    _, two, *confirmers = hosts
-    keys = sorted(give(two, start, 4).id for start in (8, 16))
-    nursery.start_soon(two.features.addresses.confirmations.run, two)
-    await two.features.addresses.confirmations.settled(two, keys)
-    *along, ask = two.said[0][1]
-    assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
-    for host in confirmers:
-        two.holds.note_confirmed(host.me, Held(tuple(keys)))
-    await wait_all_tasks_blocked()
-    assert [sorted(item.id for item in batch) for batch in two.disk.batches] == [keys]
-
-
-async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
-    *_, three, four = hosts
-    confirm(taker, three)
-    assert await taker.features.addresses.confirmations.settled(
-        taker, [taker.key, give(taker, 16, 4).id]
-    ) == {
-        three.me,
-        four.me,
-    }

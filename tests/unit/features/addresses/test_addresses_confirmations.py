@@ -1,5 +1,4 @@
-"""Confirmers of hand-ons: how a daemon asks, waits and answers. Fake is what tests/support/world.py says; in the second half a
-real Cluster with a real disk, whose messages are looked at."""
+"""How addresses move between hosts in memory, and how a Cluster with a real disk confirms stored grants."""
 
 from itertools import pairwise
 
@@ -8,11 +7,9 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshd.config import HOLD_RETRY_S
 from meshd.core.node import Received
 from meshd.core.node.sync_status import ROLLED_BACK
 from meshd.core.state.addresses.grants import grant_id, grant_item
-from meshd.core.state.addresses.singles import pseudo_network_id
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.addresses import answers
@@ -70,34 +67,6 @@ async def test_an_owner_that_has_not_heard_that_it_got_an_address_back_is_told_b
     assert most > 1, "no address was ever given back"
 
 
-async def test_space_whose_confirmer_is_away_is_not_used_and_the_confirmer_is_named():
-    world = World(4, features=())
-    _, successors = await made(world)
-    taker = next(host for host in world.hosts[1:] if host not in successors)
-    world.down.add(successors[0].me)
-    with pytest.raises(Unavailable) as caught:
-        await attach(taker, ask(ips=("10.1.0.5",)))
-    assert caught.value.what == (
-        f"10.1.0.5 of network blue was transferred to this host but cannot be used yet: {successors[0].name}, which may "
-        "inherit it, must first store the grant on disk, because a member runs an earlier version of meshd"
-    )
-    assert caught.value.hint.startswith(f"bring {successors[0].name} back")
-    assert not taker.endpoints
-    assert (await attach(taker, ask())).endpoint.index != 5, "what it was dealt before is used all the while"
-    world.down.clear()
-    assert (await attach(taker, ask(cookie=8, ips=("10.1.0.5",)))).endpoint.index == 5
-
-
-async def test_a_host_whose_only_space_is_not_confirmed_says_so():
-    world = World(4, features=())
-    _, successors = await made(world)
-    taker = next(host for host in world.hosts[1:] if host not in successors)
-    taker.grants.confirmed.clear()
-    world.down.add(successors[1].me)
-    with pytest.raises(Unavailable, match=f"cannot be used yet: {successors[1].name}"):
-        await attach(taker, ask())
-
-
 NET = b"N" * 16
 GENESIS = Grant(NET, 0, 16, OTHER, OTHER, NO_PARENT, (PEER,))
 MINE = Grant(NET, 8, 4, ME, OTHER, grant_id(GENESIS))
@@ -126,86 +95,7 @@ async def answered(cluster):
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_confirmers_are_asked_again_until_they_speak_and_what_they_said_survives_a_restart(
-    cluster, said, nursery, autojump_clock
-):
-    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
-    told(cluster, GENESIS, MINE)
-    await trio.sleep(1.2)
-    key = grant_id(MINE)
-    assert said[:2] == [(PEER, [News((grant_item(MINE),)), Hold((key,))])] * 2
-    assert not cluster.grants.valid(key)
-    assert await cluster.features.addresses.confirmations.settled(cluster, [key]) == {PEER}
-    cluster.on_event(Received(PEER, Held((key,))))
-    assert await cluster.features.addresses.confirmations.settled(cluster, [key]) == set()
-    assert cluster.grants.valid(key)
-    before = len(said)
-    await trio.sleep(5)
-    assert len(said) == before, "nothing is asked any more"
-    await answered(cluster)
-    assert Kind.CONFIRMED in {entry.kind for entry in cluster.journal.load()}
-
-
-async def test_a_grant_of_nobody_s_that_this_host_relies_on_is_asked_about_too(
-    cluster, said, nursery, autojump_clock
-):
-    """By such a one the addresses of an index are given out one by one."""
-    apart = Grant(NET, 9, 1, pseudo_network_id(NET), OTHER, grant_id(GENESIS))
-    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
-    told(cluster, GENESIS, apart)
-    await trio.sleep(2 * HOLD_RETRY_S)
-    assert said == [], "nobody relies on it yet"
-    assert await cluster.features.addresses.confirmations.settled(cluster, [grant_id(apart)]) == {PEER}
-    assert {to for to, (_, ask) in said if ask == Hold((grant_id(apart),))} == {PEER}
-
-
-async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
-    cluster, said, nursery, autojump_clock, monkeypatch
-):
-    grants = MINE, Grant(NET, 4, 4, ME, OTHER, grant_id(GENESIS))
-    keys = [*map(grant_id, grants)]
-
-    async def written(*_):  # at once: virtual time passes while a real disk writes
-        await trio.lowlevel.checkpoint()
-
-    async def speak():
-        for key in keys:
-            await trio.sleep(0.4)
-            cluster.on_event(Received(PEER, Held((key,))))
-
-    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
-    told(cluster, GENESIS, *grants)
-    monkeypatch.setattr(cluster.writer, "commit", written)
-    nursery.start_soon(speak)
-    assert await cluster.features.addresses.confirmations.settled(cluster, keys) == set()
-    assert all(map(cluster.grants.valid, keys))
-
-
-async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited_for_again(
-    cluster, said, nursery, autojump_clock, monkeypatch
-):
-    first, second = MINE, Grant(NET, 4, 4, ME, OTHER, grant_id(GENESIS))
-    writing, written = trio.Event(), trio.Event()
-
-    async def slowly(*_):
-        writing.set()
-        await written.wait()
-
-    nursery.start_soon(cluster.features.addresses.confirmations.run, cluster)
-    told(cluster, GENESIS, first, second)
-    monkeypatch.setattr(cluster.writer, "commit", slowly)
-    cluster.on_event(Received(PEER, Held((grant_id(first),))))
-    await writing.wait()
-    cluster.on_event(Received(PEER, Held((grant_id(second),))))
-    await trio.testing.wait_all_tasks_blocked()
-    written.set()
-    await trio.sleep(HOLD_RETRY_S / 2)
-    assert cluster.grants.valid(grant_id(second))
-
-
-async def test_a_confirmer_answers_once_the_grant_is_on_its_disk_and_only_what_it_can_vouch_for(
-    cluster, said, autojump_clock
-):
+async def test_host_confirms_only_uncontested_grants_that_are_on_its_disk(cluster, said, autojump_clock):
     written = []
     commit = cluster.disk.commit
 
@@ -243,7 +133,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
     assert said == [(PEER, [News((ended[0],)), answer])]
 
 
-async def test_with_a_confirmer_s_word_goes_who_was_named_a_successor_since(cluster, said, autojump_clock):
+async def test_confirmation_carries_newly_appointed_successors(cluster, said, autojump_clock):
     """Else space could be used that a successor, whom its holder has not heard of, does not know to be given away."""
     named = Grant(NET, 0, 1, OTHER, OTHER, grant_id(GENESIS), (b"h" * 16,))
     told(cluster, GENESIS, MINE, named)
@@ -303,9 +193,7 @@ async def test_a_grant_that_comes_while_the_disk_writes_is_not_vouched_for(clust
     assert said == [(PEER, [Held((grant_id(MINE),))])]
 
 
-async def test_a_confirmer_whose_disk_refuses_says_nothing_neither_to_who_asks_nor_in_its_log(
-    cluster, said, autojump_clock
-):
+async def test_disk_error_prevents_a_confirmation_and_is_not_logged(cluster, said, autojump_clock):
     async def refuse(entries, *more):
         raise Unavailable("the state could not be written to disk")
 
@@ -318,35 +206,21 @@ async def test_a_confirmer_whose_disk_refuses_says_nothing_neither_to_who_asks_n
     assert logged == []
 
 
-async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_no_address():
-    """Neither to an endpoint of its own nor to another host: what it thinks free may be somebody's."""
-    world = World(4)
-    network, successors = await made(world)
-    giver = next(host for host in world.hosts[1:] if host not in successors)
-    giver.grants.confirmed.clear()
+async def test_host_with_lost_state_neither_grants_nor_assigns_addresses():
+    world = World(2)
+    network, _ = await made(world)
+    asker, giver = world.hosts
     (block,) = giver.grants.owned(network.id, giver.me)
-    confirmed = giver.asks.confirmed
-
-    async def learnt(grants):
-        giver.alarms.suspend_allocation("state lost")
-        return await confirmed(grants)
-
-    giver.asks.confirmed = learnt
-    before = giver.grants.owned(network.id, giver.me)
-    answer = await grant_or_refuse(
-        giver.features.addresses.ctx,
-        successors[0].me,
-        BlockAsk(1, network.id, 4, exact=False, start=block.start),
-    )
+    giver.alarms.suspend_allocation("state lost")
+    request = BlockAsk(1, network.id, 4, exact=False, start=block.start)
+    answer = await grant_or_refuse(giver.features.addresses.ctx, asker.me, request)
     assert answer.refusal.endswith("has stopped allocating addresses: state lost")
-    assert giver.grants.owned(network.id, giver.me) == before
-    giver.alarms.resume_allocation()
-    giver.grants.confirmed.clear()
+    assert giver.grants.owned(network.id, giver.me) == [block]
     with pytest.raises(Unavailable, match="no address can be allocated: state lost"):
         await attach(giver, ask())
 
 
-async def test_a_host_that_doubts_its_own_state_is_no_confirmer(cluster, said, autojump_clock):
+async def test_host_with_doubtful_state_confirms_no_grant(cluster, said, autojump_clock):
     told(cluster, GENESIS, MINE)
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))

@@ -9,13 +9,12 @@ import trio
 
 from meshd.core.node import Received
 from meshd.core.state.addresses.allocation import free_space_by_owner
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Unavailable
 from meshd.features.addresses import space
-from meshd.features.addresses.obtain import reserve, reserve_within, unreachable_owners, wait_for_confirmation
+from meshd.features.addresses.obtain import reserve, reserve_within, unreachable_owners
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
@@ -181,41 +180,6 @@ async def test_an_owner_is_asked_again_four_times_where_other_attaches_use_up_it
     assert asked(two) == owners
 
 
-async def test_a_new_block_is_used_where_the_confirmer_of_an_old_one_is_away():
-    _, two, three, four, five = blue(5)
-    give(three, 0, 128)
-    give(four, 0, 128)
-    give(two, 0, 128)  # host3 must confirm it
-    give(five, 128, 128)
-    two.world.down.add(three.me)
-    two.world.gossip = False
-    assert await reserve(recipient(two)) == 224
-    assert asked(two) == ["host5"]
-
-
-async def test_a_host_that_can_have_nothing_confirmed_takes_one_block_and_no_more():
-    _, two, three = blue(3, successors=1)
-    give(two, 8, 1)
-    two.world.down.add(three.me)
-    with pytest.raises(Unavailable, match="cannot be used yet: host3"):
-        await reserve(recipient(two))
-    assert asked(two) == ["host1"]
-
-
-@pytest.mark.parametrize(("hosts", "named"), [(3, "host1, host2, host3"), (4, "host1, host2, host3, ...")])
-async def test_three_missing_confirmers_are_named(hosts, named):
-    one, *_ = everybody = World(hosts).hosts
-
-    async def confirmed(_):
-        return [host.me for host in reversed(everybody)]
-
-    one.asks.confirmed = confirmed
-    with pytest.raises(Unavailable) as caught:
-        await wait_for_confirmation(one.features.addresses.ctx, Unconfirmed("space", []))
-    assert f"yet: {named}, which may inherit" in caught.value.what
-    assert caught.value.hint.endswith("meshctl forget host1 --fenced")
-
-
 async def test_an_owner_that_answers_without_the_address_is_asked_once():
     _, two = blue(2)
 
@@ -275,21 +239,6 @@ async def test_a_range_without_indices_is_refused():
     (one,) = blue(1, V4, V6)
     with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is allocated automatically"):
         await reserve_within(recipient(one), ip_network("fd00:1::1:0/126"))
-
-
-async def test_confirmers_are_not_waited_for_again_after_an_owner_gave_nothing(autojump_clock):
-    one, two, three = blue(3, successors=1)
-    give(two, 8, 1)
-
-    async def confirmed(_):
-        await trio.sleep(2)
-        return {three.me}
-
-    one.alarms.suspend_allocation("state lost")
-    two.asks.confirmed = confirmed
-    with pytest.raises(Unavailable, match="cannot be used yet: host3"):
-        await reserve(recipient(two))
-    assert trio.current_time() == 2
 
 
 async def test_an_owner_that_is_not_known_as_a_member_yet_is_asked_for_an_address_of_a_range():

@@ -169,21 +169,6 @@ async def test_without_who_made_the_network_the_error_names_it_and_nothing_is_ke
     assert free_counts(world.hosts[1]) == {}
 
 
-async def test_a_host_uses_what_it_took_apart_itself_and_others_once_all_successors_know():
-    world = World(4, features=())
-    network = await blue(world.hosts[0])
-    successors = world.hosts[0].grants.successors(network.id)
-    (other,) = [host for host in world.hosts[1:] if host.me not in successors]
-    assert ips(await run(other, "fd00:1::20")) == ["10.1.0.32", "fd00:1::20"]
-    world.down.add(successors[0])
-    assert ips(await run(world.hosts[0], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]
-    with pytest.raises(Unavailable, match=f"{other.host_name(successors[0])}, which may inherit it"):
-        await run(other, "10.1.0.16")
-    world.down.clear()
-    world.heal()
-    assert ips(await run(other, "10.1.0.16"))[0] == "10.1.0.16"
-
-
 async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors():
     world = World(3, GrantRequests=Asks)
     network = await blue(world.hosts[0])
@@ -210,13 +195,7 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
 
 # --- never twice ----------------------------------------------------------------------------------------------
 class Asks(InstantAsks):
-    """As InstantAsks; who has gone for good is not waited for, and some hosts answer as an earlier version does."""
-
-    async def confirmed(self, grants):
-        missing = await super().confirmed(grants) - self.of.gone()
-        for key in grants if not missing else ():
-            self.of.grants.confirm(key)
-        return missing
+    """As InstantAsks, but some hosts answer as an earlier version does."""
 
     async def block(self, owner, network, size, exact_start=None, *, near=0, proof=()):
         host = self.of.world.named(owner)
@@ -332,13 +311,11 @@ class Trial:
     def restart(self, host, *, earlier):
         """A daemon starts anew from its disk, perhaps in another version."""
         host.earlier = earlier
-        confirmed, host.grants = host.grants.confirmed, GrantBook()
+        host.grants = GrantBook()
         host.usage = EarlierUsage() if earlier else Usage()
         for item in host.store.everything():
             host.grants.add(item)
             host.usage.observe(item, host.clock.now())
-        for key in confirmed:
-            host.grants.confirm(key)
 
     def side(self, host):
         """Who is up and hears a host."""

@@ -157,14 +157,6 @@ async def test_nothing_of_a_removed_network_is_handed_on():
         await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
-async def test_own_space_is_confirmed_before_a_part_of_it_is_handed_on():
-    one, two, three = blue(3, successors=1)
-    grant = give(two, 8, 8)
-    await transfer(two.features.addresses.ctx, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
-    assert two.grants.valid(grant.id)
-    assert one.grants.owner_of(NET, 9) == three.me
-
-
 async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_it():
     one, two, three = blue(3, V4, V6)
     ips = packed("10.1.0.9")

@@ -160,15 +160,10 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     assert told == one.disk.batches[-1]
 
 
-async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_told_before():
-    one, two, three = blue(3, V4, V6, successors=1)
+async def test_index_split_by_another_host_is_reported_and_its_free_address_is_usable():
+    one, two, _ = blue(3, V4, V6, successors=1)
     await reserve_single(recipient(two), FOUR)
-    one.world.down.add(three.me)
-    with pytest.raises(Unavailable, match="were split for separate allocation but cannot be used yet: host3"):
-        await reserve_single(recipient(one), SIX)
     assert [await split_for(one.features.addresses.ctx, NET, 9)] == two.disk.batches[-1]
-    one.usage.unreserve(b"e" * 16)
-    one.grants.confirm(split_grant(one.grants, NET, 9))
     await reserve_single(recipient(one), SIX)
 
 
@@ -188,19 +183,6 @@ async def test_a_creator_that_is_away_is_named_and_not_asked():
         await reserve_single(recipient(two), FAR)
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
     assert asked(two) == []
-
-
-async def test_the_host_that_refuses_a_single_address_is_the_one_to_upgrade():
-    one, two, three = blue(3, V4, V6)
-    one.disk.full = True
-    with pytest.raises(Unavailable) as caught:
-        await reserve_single(recipient(three), FAR)
-    assert caught.value.hint.startswith("if host1 runs an earlier version")
-    one.disk.full = False
-    await reserve_single(recipient(two), FAR)
-    with pytest.raises(Unavailable) as caught:
-        await reserve_single(recipient(three), FAR)
-    assert caught.value.hint.startswith("if host2 runs an earlier version")
 
 
 @pytest.mark.parametrize("whole_first", [True, False])

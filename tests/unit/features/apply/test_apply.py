@@ -261,12 +261,6 @@ async def test_a_network_gains_subnets_and_labels_but_is_never_recreated(site):
     assert "subnet is" in (await error(site, "[network.blue]\nsubnets = '10.9.0.0/24'"))["what"]
 
 
-async def test_an_older_member_is_found_before_anything_changes(site):
-    site.roll_back(1)
-    for line in ("isolate = {}", "service.a.ports = 1"):
-        assert "host2" in (await error(site, BLUE + line))["what"]
-
-
 async def test_a_new_network_is_isolated_before_it_exists(site):
     await site.apply(EXAMPLE)
     kinds = [item.kind for batch in site.cluster.disk.batches for item in batch]

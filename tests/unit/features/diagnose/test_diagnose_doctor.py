@@ -91,18 +91,16 @@ def test_a_host_that_has_just_found_a_peer_gets_a_minute_to_agree():
 
 
 @pytest.mark.parametrize(
-    ("theirs", "key", "line"),
+    ("theirs", "line"),
     [
-        ((__version__, ""), b"k", ("ok", __version__)),
-        (("9.2", "9.1"), b"k", ("warn", f"{__version__} here, 9.1, 9.2 elsewhere; upgrade the older hosts")),
-        (("9.2", "9.1"), b"", ("warn", "host2, host3: this version cannot receive a new key; upgrade meshd there")),
+        ((__version__, ""), ("ok", __version__)),
+        (("9.2", "9.1"), ("warn", f"{__version__} here, 9.1, 9.2 elsewhere; upgrade the older hosts")),
     ],
 )  # fmt: skip
-def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
+def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, line):
     here, *others = World(4).hosts
-    said = [(__version__, b"k"), *((each, key) for each in theirs), ("0.0.1", b"")]
-    for member, (software, its_key) in zip(here.members.values(), said, strict=True):
-        member.facts = replace(member.facts, software=software, key=its_key)
+    for member, software in zip(here.members.values(), [__version__, *theirs, "0.0.1"], strict=True):
+        member.facts = replace(member.facts, software=software)
     ranked(here, others[-1], Rank.FAILED)
     for id_ in reversed([*here.members]):
         here.members[id_] = here.members.pop(id_)

@@ -211,6 +211,13 @@ def test_an_overlapping_route_is_blamed_only_on_the_host_where_the_probes_disapp
     assert (found.remedy == "delete it") == blamed
 
 
+def dropped_by(text, *stages):
+    """Return the evidence of a drop by the rule "... in chain CHAIN of table FAMILY TABLE"."""
+    chain, _, _, family, table = text.split()[-5:]
+    handle = 0 if text.startswith("policy") else -1
+    return Seen(frozenset(stages), text, Rule(family, table, chain, handle=handle))
+
+
 def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
     uplink = Device("eth0", root_qdisc="fq_codel", dropping=(Qdisc("fq_codel", "root", 9),))
     busy = {"survey": Survey({"underlay": uplink})}
@@ -219,9 +226,7 @@ def test_drops_in_a_busy_uplinks_queue_are_not_blamed_for_a_closed_port():
 
 @pytest.mark.parametrize(("chain", "blamed"), [("ip filter", True), ("ip6 filter", False)])
 def test_missing_accept_rules_are_blamed_only_in_the_paths_address_family(chain, blamed):
-    row = f"nft accepts for our bridges in chain {chain} FORWARD: missing"
-    here = {"rows": (row,), **seen(HERE, out_bare=Seen(frozenset({"arrives", "routed"})))}
-    assert judge(broken(here)).verdict.endswith(row) == blamed, "an earlier version sends only the text"
+    here = seen(HERE, out_bare=Seen(frozenset({"arrives", "routed"})))
     here |= {"rows": ("closed",), "closed_chains": {"closed": chain.split()[0]}}
     assert judge(broken(here)).verdict.endswith("closed") == blamed
 
@@ -242,7 +247,9 @@ def test_loss_is_not_blamed_on_the_mtu():
     ],
 )
 def test_it_is_said_what_a_firewall_must_accept(dropped, remedy):
-    assert judge(broken(there=seen(THERE, out=Seen(frozenset({"arrives"}), dropped)))).remedy == remedy
+    assert judge(broken(there=seen(THERE, out=dropped_by(dropped, "arrives")))).remedy.startswith(
+        f"{remedy}: "
+    )
 
 
 @pytest.mark.parametrize(
@@ -259,7 +266,7 @@ def test_it_is_said_what_a_firewall_must_accept(dropped, remedy):
     ],
 )
 def test_a_rule_of_meshds_own_is_explained_and_nobody_is_told_to_delete_it(rule, reason):
-    found = judge(broken(seen(HERE, out_bare=Seen(dropped=rule))))
+    found = judge(broken(seen(HERE, out_bare=dropped_by(rule))))
     assert found.verdict.startswith("meshd on host1 drops")
     assert reason in found.verdict
     assert "delete" not in found.remedy
@@ -269,7 +276,7 @@ def test_a_rule_of_meshds_own_is_explained_and_nobody_is_told_to_delete_it(rule,
     "chain", ["m_host of table inet meshd_names", "m_replies of table inet meshd_published"]
 )
 def test_a_rule_that_drops_as_part_of_normal_work_is_not_blamed(chain):
-    found = judge(broken(seen(HERE, out_bare=Seen(dropped=f"'drop' in chain {chain}"))))
+    found = judge(broken(seen(HERE, out_bare=dropped_by(f"'drop' in chain {chain}"))))
     assert found.verdict.startswith("db does not answer web; the cause is unknown")
 
 

@@ -340,7 +340,7 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
             one.features.addresses.ctx, two.me, BlockAsk(1, network, 32, exact=False, start=0)
         )
     ).grants
-    assert two.grants.confirmers(grant.id) == {three.me}
+    assert two.grants.held(grant.id)
     left = free_at(one, network)
     fail(world, 0)
     _, blocks = await forget(three, three.writer, three.clock, ForgetRequest("host1", fenced=True))

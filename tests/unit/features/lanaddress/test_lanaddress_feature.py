@@ -4,7 +4,6 @@ from ipaddress import ip_address
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError
@@ -13,7 +12,6 @@ from meshd.features.networks import networks
 from meshd.features.services import manage, routes
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.model import Rank
 from meshd.system.agent.reports import DevicesChanged
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
 from tests.support.applying import apply, export
@@ -133,13 +131,6 @@ async def test_the_last_published_port_cannot_be_removed_from_an_address(world, 
     with pytest.raises(BadRequest, match="publishes no port") as refusal:
         await manage.update(world.hosts[0].features.services.ctx, "web", ServiceUpdate(published=()))
     assert "--publish 192.0.2.50:80:80/tcp" in refusal.value.hint
-
-
-async def test_hosts_of_an_earlier_version_are_named(world, autojump_clock):
-    one, two, _ = world.hosts
-    one.knows(two.me, Rank.ALIVE, replace(one.members[two.me].facts, features=("services",)))
-    with pytest.raises(Conflict, match="host2 runs a version of meshd without lan-address"):
-        await create(one)
 
 
 async def test_an_address_that_a_machine_answers_for_is_refused_by_create_and_by_apply(world, autojump_clock):

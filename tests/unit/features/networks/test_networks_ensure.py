@@ -11,11 +11,10 @@ from meshd.features.networks.networks import ensure_default_bridge
 from meshd.features.networks.removal import remove_network
 from tests.support.cluster import BOOT
 from tests.support.operations import ensure_network
-from tests.support.world import World, attach, unsigned
+from tests.support.world import World, attach, unsigned, without_locks
 from tests.unit.features.addresses.owners import at_once, blue
 
 BLUE = NetworkRequest("blue", subnets=("10.1.0.0/24",))
-NO_LOCKS = ("grants",)  # the capabilities of hosts that do not take turns
 
 
 async def test_the_same_again_is_the_same_network_on_every_host(autojump_clock):
@@ -72,7 +71,7 @@ async def together(world, *requests):
 
 
 async def test_hosts_that_make_it_at_the_same_moment_have_one(autojump_clock):
-    world = World(3, features=NO_LOCKS)
+    world = without_locks(World(3))
     found = await together(world, *[NetworkRequest("blue")] * 3)
     assert {host.networks.named("blue") for host in world.hosts} == {min(item.id for item, _ in found)}
     assert len({item.id for item, _ in found}) == 1
@@ -81,7 +80,7 @@ async def test_hosts_that_make_it_at_the_same_moment_have_one(autojump_clock):
 
 
 async def test_whoever_asks_while_two_are_there_gets_the_one_that_stays(autojump_clock):
-    world = World(3, features=NO_LOCKS)
+    world = without_locks(World(3))
     late = {}
 
     async def ask():
@@ -96,7 +95,7 @@ async def test_whoever_asks_while_two_are_there_gets_the_one_that_stays(autojump
 
 
 async def test_of_two_different_ones_made_at_the_same_moment_one_is_refused(autojump_clock):
-    world = World(2, features=NO_LOCKS)
+    world = without_locks(World(2))
     found = await together(world, NetworkRequest("blue"), NetworkRequest("blue", internal=True))
     (error,) = [one for one in found if isinstance(one, Conflict)]
     assert "internal is" in error.what
@@ -104,7 +103,7 @@ async def test_of_two_different_ones_made_at_the_same_moment_one_is_refused(auto
 
 
 async def test_one_that_has_an_endpoint_by_then_stays(autojump_clock):
-    world = World(2, features=NO_LOCKS)
+    world = without_locks(World(2))
 
     async def used():
         await trio.sleep(0.005)  # both have made theirs, and heard of none

@@ -1,9 +1,7 @@
 """Who waits for whom before addresses change owner, over hosts in memory."""
 
 import pytest
-from msgspec.structs import replace
 
-from meshd.core.state import capabilities
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.hosts import leave
@@ -14,11 +12,8 @@ from tests.support.world import World, attach
 
 
 async def cluster(hosts, subnet="10.1.0.0/24"):
-    """Return a world of upgraded hosts, and a network that host1 made while host2 was off."""
+    """Return a world, and a network that host1 made while host2 was off."""
     world = World(hosts)
-    for host in world.hosts:
-        for member in [*host.members.values()]:
-            host.knows(member.id, Rank.ALIVE, replace(member.facts, features=capabilities.SUPPORTED))
     world.down.add(world.hosts[1].me)
     network = await create_network(world.hosts[0], NetworkRequest("blue", subnets=[subnet]))
     world.down.clear()

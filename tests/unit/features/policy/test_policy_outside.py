@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.state.internet import NOT_PUBLIC
-from meshd.features.policy.enforce import newrules
 from meshd.features.policy.model import records
 from meshd.features.policy.model.peers import address_peer
 from meshd.features.policy.model.requests import rule_of
@@ -162,18 +161,6 @@ async def test_a_rule_for_a_service_called_internet_survives_an_export(site):
             fresh.cluster.networks.named("blue")
         ).rules.values()
     ] == ["internet"]
-
-
-@pytest.mark.parametrize(("to", "port"), [("internet", "443"), ("domain:a.test", "443"), ("db", "80/sctp")])
-async def test_a_new_rule_needs_all_members_and_a_rollback_raises_an_alarm(site, to, port):
-    await site.rule("cache", to, port)
-    text = await site.export()
-    site.roll_back(1)
-    assert "host2" in (await site.rule("web", to, port, refused=True))["what"]
-    assert "host2" in (await site.refused("POST", "apply", file(text.replace('"cache"', '"web"'))))["what"]
-    await site.rule("web", "db", "80")
-    newrules.update_alarm(site.cluster, site.cluster.alarms, site.cluster.features.policy.policies)
-    assert site.cluster.alarms.is_active(newrules.OLD_MEMBER)
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.model import requests
 from meshd.features.policy.nftables.chains import IN, OUTCOMES
-from meshd.model import Rank
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
@@ -130,21 +129,6 @@ async def test_a_services_backends_stay_isolated_when_the_service_is_removed(sit
     assert (await site.judge("cache", "sql", "5432")).remedy.endswith("--to app=db --port 15432")
     await site.ok("DELETE", "services/sql")
     assert not (await site.judge("cache", "db", "15432")).allowed
-
-
-@pytest.mark.parametrize("rank", [Rank.ALIVE, Rank.FAILED])
-async def test_isolation_is_refused_while_a_member_runs_an_older_version(site, rank):
-    site.roll_back(1, rank)
-    assert "host2" in (await site.refused("POST", "policy/isolations", {"network": "blue"}))["what"]
-
-
-async def test_a_member_that_rolls_back_raises_an_alarm_until_nothing_is_isolated(site):
-    (isolation,) = (await site.isolate())["entries"]
-    assert not update_alarms(site.cluster)
-    site.roll_back(1)
-    assert "the policy of blue is not enforced on host2" in update_alarms(site.cluster)["policy-old-version"]
-    await site.ok("DELETE", f"policy/entries/{isolation['id']}")
-    assert not update_alarms(site.cluster)
 
 
 @pytest.mark.parametrize(

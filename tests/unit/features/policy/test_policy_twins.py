@@ -17,7 +17,7 @@ from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Isolation, Kind
 from tests.support.applying import apply, export
 from tests.support.attaching import ask
-from tests.support.world import World, attach
+from tests.support.world import World, attach, without_locks
 
 LOW, HIGH = b"\x01" * 16, b"\xfe" * 16
 FILE = """
@@ -411,7 +411,7 @@ async def test_apply_on_all_hosts_at_once_makes_each_change_once():
 
 
 async def test_apply_on_all_hosts_at_once_also_succeeds_without_the_lock():
-    world = World(4, features=("policy", "services", "grants"))
+    world = without_locks(World(4))
     for text in (FILE, FILE.replace("8000", "9000").replace(".9", ".10"), "version = 1"):
         await everywhere(world, lambda host, text=text: apply(host, text, prune=True))
         await settle(world)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.node import RouteChanged
-from meshd.core.node.routes import CAPABILITY, Reach
+from meshd.core.node.routes import Reach
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -64,14 +64,6 @@ def test_a_failed_host_is_not_reported_as_one_without_a_path(home):
 def test_a_host_that_refuses_to_relay_is_named(home):
     home.describe(home.server, no_relay=True)
     assert "turned off on host2; on host2, set [wireguard] relay = true" in home.alarms(NO_PATH_S)["no-path"]
-
-
-def test_a_host_that_is_too_old_is_named(home):
-    features = home.host.members[home.server.me].facts.features
-    home.describe(home.server, features=tuple(each for each in features if each != CAPABILITY))
-    alarms = home.alarms(NO_PATH_S)
-    assert "meshd on host2 is too old to relay" in alarms["no-path"]
-    assert alarms["nat-unsupported"].endswith("behind NAT (host1, host3); upgrade meshd on host2")
 
 
 async def test_a_plain_overlay_is_reported_while_it_has_endpoints_on_both_sides_of_nat(home):

@@ -1,10 +1,7 @@
 """Creating, updating and removing services, and the ownership of their addresses."""
 
-import itertools
-
 import pytest
 import trio.testing
-from msgspec.structs import replace
 
 from meshd.core.state.addresses.allocation import choose
 from meshd.core.state.addresses.layout import Layout
@@ -21,7 +18,7 @@ from meshd.features.services import manage
 from meshd.features.services.balancing.dataplane import PORT_TAKEN
 from meshd.features.services.model import spec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.model import Kind, Rank, text_ip
+from meshd.model import Kind, text_ip
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.attaching import ask
 from tests.support.world import World, attach, free_counts
@@ -31,8 +28,6 @@ from tests.support.world import World, attach, free_counts
 async def world(nursery):
     made = World(3)
     made.nursery = nursery
-    for host, other in itertools.product(made.hosts, repeat=2):
-        host.knows(other.me, Rank.ALIVE, replace(host.members[other.me].facts, features=("services",)))
     await network(made.hosts[0], "blue", subnets=("10.9.0.0/27",))
     return made
 
@@ -124,15 +119,6 @@ async def test_the_number_of_services_is_limited(world, monkeypatch):
         await create(world.hosts[1], "other")
 
 
-async def test_a_member_without_services_is_named_but_does_not_block_a_bridge_network(world):
-    one, _, three = world.hosts
-    one.knows(three.me, Rank.ALIVE, replace(one.members[three.me].facts, features=()))
-    with pytest.raises(Conflict, match="host3 runs a version of meshd without services"):
-        await create(one)
-    await network(one, "local", "bridge")
-    assert await create(one, network="local")
-
-
 async def test_a_full_disk_loses_no_address(world):
     one = world.hosts[0]
     one.disk.full = True
@@ -185,7 +171,6 @@ async def test_removed_services_return_their_addresses(world):
     for _ in range(40):  # more than the network has
         made = await create(one)
         await manage.remove(two.features.services.ctx, "web")
-        await one.asks.confirmed([block.grant for block in one.grants.owned(made.network, one.me)])
         world.time += 200
     assert one.grants.owner_of(made.network, made.index) == one.me
     assert (await attach(one, ask("blue", ips=(text_ip(made.ips[0]),)))).endpoint.ips == made.ips

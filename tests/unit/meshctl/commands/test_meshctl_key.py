@@ -71,7 +71,17 @@ def test_trust_replaces_the_operator_of_this_host(daemon, meshctl):
 def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl, monkeypatch, flags):
     monkeypatch.delenv("MESHD_OPERATOR_CODE", raising=False)
     daemon.answers |= {
-        "GET /v1/expel/host3": (200, {"id": "c3", "number": 7, "text": "0102", "operator": public_key(CODE)}),
+        "GET /v1/expel/host3": (
+            200,
+            {
+                "id": "c3",
+                "host": "host3",
+                "number": 7,
+                "text": "0102",
+                "operator": public_key(CODE),
+                "staying": [],
+            },
+        ),
         "POST /v1/expel": (
             200,
             {"name": "host3", "blocks": [{"network": "blue", "block": "10.1.0.7", "to": "host1"}]},
@@ -83,7 +93,7 @@ def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl
     )
     result = meshctl("expel", "host3", *flags, input=CODE)
     assert result.stdout == "host host3 is expelled\ntransferred: blue: 10.1.0.7 -> host1\n"
-    assert "warning: this daemon is not upgraded" in result.stderr
+    assert "warning: the cluster is too large" in result.stderr
     body = daemon.requests[-1].body
     assert body == {"host": "c3", "number": 7, "signature": ANY, "leave_out": bool(flags)}
     verify(public_key(CODE), body["signature"], b"\1\2")

@@ -34,6 +34,7 @@ def cluster(daemon):
         "status": STATUS,
         "members": [HOST1],
         "networks": [],
+        "services": [],
         "endpoints": [ENDPOINT, {"aliases": ["www"], "why": "gone"}],
         "paths": PATHS,
     }

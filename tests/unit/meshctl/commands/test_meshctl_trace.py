@@ -11,6 +11,8 @@ ENDS = {
     "source": {"id": "a1", "ip": "10.1.0.2", "mac": "02:01"},
     "target": {"id": "", "ip": "192.0.2.9"},
     "here": False,
+    "local": [],
+    "behind": [],
     "mtu": 1450,
 }
 STEPS = [
@@ -34,8 +36,12 @@ def test_a_trace_ends_at_the_first_wrong_step_with_the_verdict_and_what_to_do(da
             "do: meshctl diff",
         ],
     )
-    assert daemon.asked() == ["GET /v1/trace?from=web&to=192.0.2.9", "POST /v1/trace"]
-    assert daemon.requests[1].body == {"from": "web", "to": "192.0.2.9", "port": 80}
+    assert daemon.asked() == [
+        "GET /v1/trace?from=web&to=192.0.2.9",
+        "GET /v1/trace?from=web&to=192.0.2.9&port=80",
+        "POST /v1/trace",
+    ]
+    assert daemon.requests[-1].body == {"from": "web", "to": "192.0.2.9", "port": 80}
 
 
 @pytest.mark.parametrize(("rtt", "shown"), [(0.42, "0.4"), (0, "0.0")])
@@ -76,12 +82,13 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     monkeypatch.setattr(probe, "try_path", lambda *path, udp: {"answer": [*path], "full": None})
     monkeypatch.setattr(probe, "source_for", lambda _target: "")
     monkeypatch.setattr(probe, "probing", going_on)
-    ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
+    monkeypatch.setattr(evidence, "_inspect_containers", lambda *_, udp: {})
+    ends = ENDS | {"local": ["a1"] if here else [], "target": {"id": target, "ip": "192.0.2.9"}}
     steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
     daemon.answers |= {"GET /v1/trace": (200, ends), "POST /v1/trace": (200, WRONG | {"steps": steps})}
     lines = meshctl("trace", "web", "db", *flags).stdout.splitlines()
     assert [line.split()[1] for line in lines[1:3]] == ["?", "newer"]
-    _, asked = daemon.requests
+    asked = daemon.requests[-1]
     assert (asked.body["port"], asked.body.get("reply")) == (
         80 if flags else 0,
         tried and {"answer": tried, "full": None},
@@ -131,19 +138,6 @@ def test_a_path_with_a_broken_name_or_family_is_not_called_fine(daemon, meshctl,
     daemon.answers |= {"GET /v1/trace": (200, ENDS), "POST /v1/trace": (200, found)}
     result = meshctl("trace", "web", "db")
     assert (result.exit_code, result.stdout.splitlines()[2]) == (0, f"partly: web reaches db, but {limit}")
-
-
-def test_a_daemon_that_does_not_know_of_ignored_connections_still_gives_its_verdict(
-    daemon, meshctl, monkeypatch
-):
-    fields = {"reply": {"answer": "answered", "ignored": True}}
-    monkeypatch.setattr(evidence, "collected", lambda *_, udp: contextlib.nullcontext(fields))
-    refusal = {"error": "reply.ignored: unknown field"}
-    daemon.answers["GET /v1/trace"] = (200, ENDS)
-    daemon.answers["POST /v1/trace"] = lambda asked: (
-        (400, refusal) if "ignored" in asked.body["reply"] else (200, WRONG)
-    )
-    assert "wrong: a row is missing" in meshctl("trace", "web", "db", "--port", "80").stdout
 
 
 def test_a_path_without_a_reply_is_not_called_fine(daemon, meshctl):

@@ -13,7 +13,6 @@ from meshd.core.state.addresses.allocation import (
     is_running_low,
 )
 from meshd.core.state.addresses.blocks import genesis
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import GrantBook, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.singles import pseudo_network_id
@@ -117,8 +116,7 @@ def test_ip_range_limits_automatic_allocation_but_not_requested_addresses():
 
 def test_addresses_from_non_transferable_blocks_are_allocated_first():
     world = World((4, 2, C), (8, 4, B))
-    twice = world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
-    world.book.confirm(twice)
+    world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
     assert world.choose(C) == 8
 
 
@@ -126,19 +124,6 @@ def test_block_returned_to_its_donor_gets_no_allocation_priority():
     world = World((8, 4, B))
     world.hand(8, 2, A, B, world.book.held_by(NET, B)[0][0])
     assert world.choose() == 2
-
-
-def test_space_whose_confirmers_have_not_spoken_is_not_used_and_not_asked_for_elsewhere():
-    world = World((8, 4, B), (12, 2, D))
-    twice = world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
-    for want in (None, 9):
-        with pytest.raises(Unconfirmed) as caught:
-            world.choose(C, want=want)
-        assert caught.value.grants == {twice}
-    with pytest.raises(NeedBlock):
-        world.choose(C, tried={C})
-    world.book.confirm(twice)
-    assert world.choose(C, want=9) == 9
 
 
 def test_each_host_allocates_only_from_its_own_address_blocks():
@@ -328,13 +313,6 @@ def test_released_address_is_reused_only_within_the_hosts_own_block():
     for at, index in enumerate((7, 10, 8)):
         world.release(index, at)
     assert world.choose(B) == 8
-
-
-def test_unconfirmed_space_outside_the_range_is_not_waited_for():
-    world = World((8, 4, B), ip_range=("10.1.0.0/29",))
-    world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
-    with pytest.raises(NeedBlock):
-        world.choose(C)
 
 
 def test_quarantine_error_names_the_hosts_that_claim_the_requested_address():

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.allocation import choose
 from meshd.core.state.addresses.blocks import block_size, distribute_initial_blocks, genesis, transfer
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import GrantBook, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
@@ -200,7 +199,6 @@ def moved(book, me, to, alive):
         (item,) = transfer(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
         again = transfer(book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive)
         assert book.add(item)
-        book.confirm(item.id)
         assert again == [item]
         me = item.body.owner
         if me == to:
@@ -231,7 +229,6 @@ def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chai
     assert on.body.owner == D
     book.add(on)
     assert book.block_of(NET, 77)[1].depth == 3
-    assert book.confirmers(on.id) == {A, B}
 
 
 def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
@@ -241,24 +238,11 @@ def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
         to = bytes([1, number]) * 8
         (item,) = transfer(book, space(), at, to, exact=77, busy=(), live=1)
         book.add(item)
-        book.confirm(item.id)
         at = to
     with pytest.raises(Unavailable, match="has been transferred 64 times"):
         transfer(book, space(), at, B, exact=77, busy=(), live=1)
     with pytest.raises(Unavailable, match="that cannot be transferred again"):
         choose(space(), book, Usage(), B, 0.0, want=77)
-
-
-def test_space_that_is_not_confirmed_is_not_handed_on():
-    first = genesis(NET, 4096, A, [C, D])
-    dealt = grant_item(Grant(NET, 1024, 1024, B, A, first.id))
-    book = book_of(first, dealt)
-    for exact in (None, 1100):
-        with pytest.raises(Unconfirmed) as caught:
-            transfer(book, space(), B, C, exact=exact, busy=(), live=3)
-        assert caught.value.grants == {dealt.id}
-    book.confirm(dealt.id)
-    assert transfer(book, space(), B, C, busy=(), live=3)
 
 
 def test_explicitly_requested_block_may_lie_outside_the_ip_range():
@@ -318,13 +302,6 @@ def handed(*steps, successors=()):
     return book
 
 
-def confirmed(*steps):
-    book = handed(*steps)
-    for key in book.uncontested_grants(NET):
-        book.confirm(key)
-    return book
-
-
 def test_root_grant_does_not_increase_the_next_block_size():
     assert block_size(handed(), space(), A, 3) == 64
 
@@ -349,30 +326,24 @@ def test_single_address_ending_in_zero_is_transferred_only_on_explicit_request()
     ],
 )
 def test_block_is_cut_from_the_end_of_the_smallest_transferable_gap(steps, expected):
-    assert spans(transfer(confirmed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
-
-
-def test_confirmed_space_is_handed_on_while_other_space_waits():
-    book = handed((16, 8, B), (64, 8, B), successors=[D])
-    book.confirm(book.owned(NET, B)[0].grant)
-    assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
+    assert spans(transfer(handed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
 
 
 def test_requested_block_at_the_transfer_limit_can_only_return_to_a_former_owner():
-    book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
+    book = handed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(transfer(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
     with pytest.raises(Unavailable, match="has been transferred 2 times"):
         transfer(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 
 def test_block_at_the_transfer_limit_is_granted_only_as_a_last_resort():
-    book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
+    book = handed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(transfer(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
     assert spans(transfer(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_provisional_block_is_granted_only_as_a_last_resort():
-    book = confirmed((16, 8, B), (64, 1, B))
+    book = handed((16, 8, B), (64, 1, B))
     book.provisional.add(book.owned(NET, B)[0].grant)
     assert spans(transfer(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
     assert spans(transfer(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]

@@ -273,14 +273,14 @@ def test_grant_record_is_identical_across_hosts_and_releases():
     assert grant_item(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
 
 
-def test_a_grant_that_is_unknown_waits_or_begins_before_its_parent_has_no_chain_and_no_confirmers():
+def test_unknown_orphaned_or_invalid_grant_has_no_chain_of_owners():
     to_b = child(GENESIS, 8, 8, B)
     early, unknown = child(to_b, 7, 2, C), child(to_b, 8, 4, C)
     waiting = child(unknown, 8, 1, D)
     book = book_of(GENESIS, to_b, early, waiting)
     assert book.invalid == {grant_id(early): "outside its parent"}
     for key in map(grant_id, (early, unknown, waiting)):
-        assert (book.chain(key), book.confirmers(key), book.is_uncontested(key)) == ((), frozenset(), False)
+        assert (book.chain(key), book.is_uncontested(key)) == ((), False)
 
 
 def test_overlapping_grants_conflict_but_adjacent_grants_do_not():
@@ -318,3 +318,11 @@ def test_per_host_block_list_stays_consistent_after_each_grant(seed):
             assert book.owned(network, host) == [
                 each for owner, each in book.blocks(network) if owner == host
             ]
+
+
+def test_overlapping_grants_to_different_hosts_are_both_contested():
+    to_b, to_c = child(GENESIS, 8, 4, B), child(GENESIS, 10, 4, C)
+    assert book_of(GENESIS, to_b).is_uncontested(grant_id(to_b))
+    book = book_of(GENESIS, to_b, to_c)
+    assert not book.is_uncontested(grant_id(to_b))
+    assert not book.is_uncontested(grant_id(to_c))

@@ -10,12 +10,11 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invar
 
 from meshd.core.state.addresses.allocation import NeedBlock, choose
 from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis, transfer
-from meshd.core.state.addresses.confirm import Unconfirmed
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.model import NO_PARENT, Endpoint, Item, Key, Kind, Network, Released, Subnet, Version
+from meshd.model import NO_PARENT, Endpoint, Item, Kind, Network, Released, Subnet, Version
 
 NET = b"N" * 16
 HOSTS = tuple(bytes([letter]) * 16 for letter in b"ABCD")
@@ -29,7 +28,6 @@ class Host:
     def __init__(self, me):
         self.me = me
         self.disk = {}
-        self.confirmed = set()
         self.restart(random.Random(0), 0.0)
 
     def restart(self, rng, now):
@@ -38,8 +36,6 @@ class Host:
         rng.shuffle(items)
         for item in items:
             self.take(item, now)
-        for key in self.confirmed:
-            self.book.confirm(key)
 
     def take(self, item, now):
         self.book.add(item)
@@ -88,11 +84,6 @@ class Cluster(RuleBasedStateMachine):
             try:
                 index = choose(SPACE, host.book, host.usage, me, self.now, want=want, tried=tried)
                 break
-            except Unconfirmed as unconfirmed:
-                if not self.confirm(me, unconfirmed.grants):
-                    if want is not None:
-                        return endpoint
-                    tried.add(me)
             except NeedBlock as need:
                 owner = need.owners[0]
                 tried.add(owner)
@@ -109,26 +100,8 @@ class Cluster(RuleBasedStateMachine):
         self.live[endpoint] = (me, index)
         return endpoint
 
-    def confirm(self, me, grants):
-        """Ask all confirmers; True where each has said that it has it on disk."""
-        host = self.hosts[me]
-        for key in grants:
-            if Key(Kind.GRANT, key) not in host.disk:
-                return False  # it was only heard of, by gossip that did not reach the disk yet
-            silent = [w for w in host.book.confirmers(key) if self.sides[w] != self.sides[me]]
-            for confirmer in host.book.confirmers(key) - set(silent):
-                self.hosts[confirmer].commit(host.disk[Key(Kind.GRANT, key)], self.now)
-                silent += [] if self.hosts[confirmer].book.is_uncontested(key) else [confirmer]
-            if silent:
-                return False
-            host.confirmed.add(key)
-            host.book.confirm(key)
-        return True
-
     def ask(self, me, owner, size, exact, heard=True):
         giver = self.hosts[owner]
-        unsure = [block.grant for block in giver.book.owned(NET, owner) if not giver.book.valid(block.grant)]
-        self.confirm(owner, [key for key in unsure if Key(Kind.GRANT, key) in giver.disk])
         try:
             items = transfer(
                 giver.book,

@@ -85,7 +85,6 @@ def test_index_split_into_separate_addresses_is_never_owned_again():
     assert split_grant(book, NET, 16) == grant.id
     assert split_grant(book, NET, 17) is None
     assert all(not block.start <= 16 < block.end for block in book.owned(NET, A))
-    assert book.confirmers(grant.id) == {B}
     for host in (A, B):
         with pytest.raises(ValueError, match="only the owner"):
             split(book, NET, 16, host)

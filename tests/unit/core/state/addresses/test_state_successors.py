@@ -96,11 +96,6 @@ def test_owner_appoints_two_successors_and_replaces_a_departed_successor():
         item = appointment_grant(alone, NET, A, there, gone)
         assert appointment_grant(alone, NET, B, there, gone) is None, "it is the owner's to do"
         assert alone.add(item)
-        assert not alone.valid(item.id)
-        assert appointment_grant(alone, NET, A, {A, B, C, D, E}, gone) is None, (
-            "a grant that is not in force names nobody"
-        )
-        alone.confirm(item.id)
         assert alone.successors(NET) == successors
         assert appointment_grant(alone, NET, A, {A, B, C, D, E}, gone) is None or len(successors) == 1
     assert alone.owner_of(NET, 0) == alone.owner_of(NET, 1) == A
@@ -127,7 +122,6 @@ def test_only_missing_successors_are_appointed_and_never_departed_hosts():
 
 def test_successor_appoints_its_own_replacement_after_a_takeover():
     grants = book(taken := Grant(NET, 0, 128, D, A, grant_id(GENESIS)))
-    grants.confirm(grant_id(taken))
     assert appointment_grant(grants, NET, D, {B, D, E}, {A}).body == Grant(
         NET, 0, 1, D, D, grant_id(taken), (B,)
     )

@@ -3,7 +3,6 @@
 from ipaddress import ip_address
 
 import pytest
-from msgspec.structs import replace
 
 from meshd.core.plan import portranges
 from meshd.core.plan.changes.stale_flows import ConntrackEntry
@@ -15,7 +14,6 @@ from meshd.features.services.balancing import flows, pins, poolrules
 from meshd.features.services.balancing.pools import Choices
 from meshd.features.services.model import labelspec, spec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.model import Rank
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.attaching import ask
 from tests.support.world import World, attach
@@ -181,17 +179,6 @@ async def test_a_newer_service_loses_only_the_ports_that_an_older_one_published_
     assert await forwarded(one, newer.id) == ["81-82:81-82/tcp"]
     await manage.remove(one.features.services.ctx, "older")
     assert await forwarded(one, newer.id) == ["80-82:80-82/tcp"]
-
-
-@pytest.mark.parametrize(
-    "changes", [{"spread": True}, {"ports": ("80-81",)}, {"published": (f"{PRIVATE}:80:80",)}]
-)
-async def test_new_options_wait_until_every_host_knows_them(world, changes):
-    one, two = world.hosts
-    one.knows(two.me, Rank.ALIVE, replace(one.members[two.me].facts, features=("services",)))
-    await create(one, "80", ports=("80",))
-    with pytest.raises(Conflict, match="host2 runs a version of meshd without port-options"):
-        await manage.update(one.features.services.ctx, "web", ServiceUpdate(**changes))
 
 
 @pytest.mark.parametrize(

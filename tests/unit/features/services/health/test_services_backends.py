@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshd.core.state.names import Names
 from meshd.core.state.readiness import Reach
-from meshd.errors import Conflict, Unavailable
+from meshd.errors import Unavailable
 from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import Facts, Reply, Silence
 from meshd.features.diagnose.requests import TraceRequest
@@ -22,7 +22,7 @@ from meshd.features.services.dnsnames import DnsNames
 from meshd.features.services.health import checker, probe
 from meshd.features.services.health.monitor import NO_BACKENDS
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.model import Rank, text_ip
+from meshd.model import text_ip
 from tests.support.attaching import ask, made
 from tests.support.operations import set_draining
 from tests.support.world import World, attach
@@ -210,13 +210,10 @@ async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatc
         assert site.events("endpoint-readiness") == ["endpoint-readiness"] * 2
 
 
-async def test_draining_fails_if_the_backends_host_is_down_or_too_old(autojump_clock, monkeypatch):
+async def test_draining_fails_if_the_backends_host_is_down(autojump_clock, monkeypatch):
     async with running(monkeypatch) as site:
         site.one.peers.streams.silent.add(site.two.me)
         with pytest.raises(Unavailable, match="host host2 does not answer"):
-            await set_draining(site.one, site.web2.id, draining=True)
-        site.one.knows(site.two.me, Rank.ALIVE, replace(site.one.members[site.two.me].facts, features=()))
-        with pytest.raises(Conflict, match="cannot drain web2: host2 runs a version"):
             await set_draining(site.one, site.web2.id, draining=True)
         assert site.states() == ["ready", "ready"]
 

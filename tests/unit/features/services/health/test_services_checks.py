@@ -4,19 +4,18 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from meshd.core.state import readiness
 from meshd.core.state.checkresults import Result, result
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest
 from meshd.features.services import manage
 from meshd.features.services.health import probe, required
 from meshd.features.services.health.debounce import LASTING_S, STEADY_S
 from meshd.features.services.health.monitor import LOST_BACKENDS, NO_BACKENDS
 from meshd.features.services.health.verdict import SLOW_MAX_S
 from meshd.features.services.model import labelspec
-from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.model import Rank, text_ip
+from meshd.features.services.model.spec import ServiceRequest
+from meshd.model import text_ip
 from tests.support.attaching import ask, made
 from tests.support.operations import set_draining
 from tests.support.world import World, attach
@@ -211,20 +210,6 @@ async def test_a_flapping_backend_raises_one_steady_alarm(autojump_clock, monkey
         await trio.sleep(STEADY_S)
         assert shop.alarms() == []
         assert shop.events()[len(events) :] == ["service-up"] * (count == 1)
-
-
-@pytest.mark.parametrize("check", ["https:/", "tcp timeout=5s"])
-async def test_a_check_that_an_earlier_version_cannot_run_waits_for_the_upgrade(check):
-    one, two = World(2).hosts
-    await made(one)
-    one.knows(two.me, Rank.ALIVE, replace(one.members[two.me].facts, features=("services", "health")))
-    with pytest.raises(Conflict, match="host2 runs a version of meshd without checks"):
-        await manage.create(one.features.services.ctx, ServiceRequest("blue", "shop", ("80",), check=check))
-    await manage.create(
-        one.features.services.ctx, ServiceRequest("blue", "shop", ("80",), check="tcp timeout=1s")
-    )
-    with pytest.raises(Conflict, match="host2 runs a version of meshd without checks"):
-        await manage.update(one.features.services.ctx, "shop", ServiceUpdate(check=check))
 
 
 def test_a_label_has_the_checks_settings_as_words():

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.errors import BadRequest
-from meshd.features.services.model.checkspec import Check, is_extended, parse
+from meshd.features.services.model.checkspec import Check, parse
 
 
 @pytest.mark.parametrize(
@@ -57,11 +57,3 @@ def test_a_check_is_parsed_and_written_back(text, check):
 def test_an_invalid_check_is_refused(text):
     with pytest.raises(BadRequest, match="not valid"):
         parse(text)
-
-
-@pytest.mark.parametrize(
-    ("text", "extended"),
-    [("http:/ timeout=1000ms failures=2 host=", False), ("https:/", True), ("tcp failures=3", True)],
-)
-def test_only_a_check_that_differs_from_the_defaults_needs_upgraded_hosts(text, extended):
-    assert is_extended(str(parse(text))) == extended
