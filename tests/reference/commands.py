@@ -45,7 +45,8 @@ def page() -> str:
     return document(
         "Command reference",
         "the help texts in cli/meshctl",
-        "`meshctl COMMAND --help` prints the same information as this page.",
+        "`meshctl COMMAND --help` prints the same information as this page. "
+        "A command that takes arguments has a usage line, which omits its options.",
         *index,
         LIST_OPTIONS,
         *_sections(root, {}),
@@ -56,7 +57,9 @@ def _sections(ctx: click.Context, tables: dict[str, Options]) -> Iterator[str]:
     """Describe a command and its subcommands. ``tables`` collects the option tables, by command."""
     command = ctx.command
     yield f"## {ctx.command_path}"
-    yield "    " + " ".join([ctx.command_path, *command.collect_usage_pieces(ctx)])
+    arguments = [piece for piece in command.collect_usage_pieces(ctx) if piece != command.options_metavar]
+    if arguments and not isinstance(command, click.Group):
+        yield "    " + " ".join([ctx.command_path, *arguments])
     yield from map(_paragraph, inspect.cleandoc(command.help or "").partition("\f")[0].split("\n\n"))
     records = [
         param.get_help_record(ctx)

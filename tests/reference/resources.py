@@ -1,14 +1,21 @@
-"""docs/reference/resources.md: the kernel resources of meshd and of other programs."""
+"""docs/reference/resources.md: the kernel resources of meshd, and their overlaps with other programs."""
 
 from meshd.core.plan import marks
 from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Space
 from tests.reference.markdown import code, document, table
 from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
+PROGRAMS = ", ".join(dict.fromkeys(each.owner for each in NEIGHBOURS))
+
+COMPARISON = f"""
+A test compares meshd's resources with the defaults of these programs, which `tests/reference/otherprograms.py` lists:
+{PROGRAMS}.
+It finds only the following overlaps. [Platforms](platforms.md#other-programs-on-the-host) says which programs were run beside meshd.
+"""
+
 INTRODUCTION = """
 These are the numbers and names that meshd uses in a host's kernel. Keep your own rules and other programs away from them.
-Most exist only while their feature is in use. The tables also show the defaults of well-known programs, and
-[Sharing a host](../operation/neighbours.md) says which of those are tested with meshd.
+Most exist only while their feature is in use.
 """
 
 NOTES = {
@@ -46,11 +53,24 @@ def page() -> str:
     shared = [
         (each.space.value, _value(each.space, each.value), each.owner, each.consequence) for each in OVERLAPS
     ]
-    blocks = ["## Known overlaps", table(("Resource", "Value", "Shared with", "Consequence"), shared)]
+    blocks = [
+        "## Known overlaps",
+        COMPARISON,
+        table(("Resource", "Value", "Shared with", "Consequence"), shared),
+    ]
     for space in Space:
-        listed = [each for each in (*ON_HOST, *NEIGHBOURS) if each.space is space]
-        rows = [(each.owner, _value(space, each.value), each.purpose) for each in listed]
-        blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Program", "Value", "Purpose"), rows)]
+        rows = [(_value(space, each.value), each.purpose) for each in ON_HOST if each.space is space]
+        blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Value", "Purpose"), rows)]
+        if space is Space.MARK_BITS:
+            others = [
+                (each.owner, _value(space, each.value), each.purpose)
+                for each in NEIGHBOURS
+                if each.space is space
+            ]
+            blocks += [
+                "When you choose bits for your own rules, avoid those of other programs too:",
+                table(("Program", "Value", "Purpose"), others),
+            ]
     inside = [(each.space.value, _value(each.space, each.value), each.purpose) for each in IN_CONTAINERS]
     blocks += ["## Inside containers", table(("Resource", "Value", "Purpose"), inside)]
     return document(
