@@ -13,7 +13,7 @@ from meshd.core.node import Node
 from meshd.core.swim.members import State
 from meshd.features.base import Feature
 from meshd.features.hosts.expiry import Expiry
-from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Response
 from meshd.system.process.ondemand import on_demand
@@ -71,15 +71,15 @@ def refusals(node: Node) -> dict[str, int]:
     return {key.removeprefix(REFUSED): counters[key] for key in counters if key.startswith(REFUSED)}
 
 
-def seconds_since_agreement(tables: Tables, node: Node, clock: Clock) -> float:
+def seconds_since_agreement(cluster: Cluster) -> float:
     """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
-    return node.disagreement_s(clock.now()) if len(tables.alive()) > 1 else 0.0
+    return cluster.node.disagreement_s(cluster.clock.now()) if len(cluster.alive()) > 1 else 0.0
 
 
-def failed_since(tables: Tables, clock: Clock, expiry: Expiry) -> dict[str, float]:
+def failed_since(cluster: Cluster, expiry: Expiry) -> dict[str, float]:
     """Return the Unix time at which each failed host was first seen as failed."""
-    offset = clock.wall_ms() / 1000 - clock.now()
-    return {tables.host_name(host): round(offset + at, 3) for host, at in expiry.failed_since.items()}
+    offset = cluster.clock.wall_ms() / 1000 - cluster.clock.now()
+    return {cluster.host_name(host): round(offset + at, 3) for host, at in expiry.failed_since.items()}
 
 
 def endpoints_here(tables: Tables) -> dict[str, int]:

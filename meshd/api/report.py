@@ -34,12 +34,12 @@ async def local_files(
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
         "status": status(),
-        "members": members(cluster, cluster.node, cluster.clock),
+        "members": members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),
         "doctor": await doctor.examine(examiner),
         "events": cluster.events.recent(),
-        "keys": ringkeys.list_keys(cluster, cluster.node),
+        "keys": ringkeys.list_keys(cluster),
         "settings": cluster.settings,
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}

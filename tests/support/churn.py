@@ -61,4 +61,4 @@ async def host(world, number):
     world.spread(one, Item(Kind.MEMBER, id_, Version(1, Rank.ALIVE, id_), facts))
     world.spread(one, Item(Kind.HOST, id_, Version(0, 0, id_), HostFacts(name, address, 4789, 1500)))
     world.spread(one, Item(Kind.MEMBER, id_, Version(1, Rank.FAILED, id_), facts))
-    await leave.forget(one, one.writer, one.clock, leave.ForgetRequest(name, fenced=True))
+    await leave.forget(one, leave.ForgetRequest(name, fenced=True))

@@ -10,10 +10,8 @@ from meshd.features.networks.grant_requests import Ask, news
 from meshd.features.networks.update import add_for
 from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.peers import Peers
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 NAMINGS_ALONG = 2
 """How many of a network's newest successor appointments (a kind of grant) are sent along with an answer. The
@@ -72,24 +70,22 @@ def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[New
                 yield news(grant_item(grant))
 
 
-async def confirm_grants(
-    tables: Tables, writer: RecordWriter, peers: Peers, alarms: Alarms, peer: HostId, hold: Hold
-) -> None:
+async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:
     """Confirm to a peer which of the grants listed in its request ``hold`` are on this host's disk.
 
     Nothing is sent if none of them are, or if this host's state may be outdated.
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """
-    if alarms.state_in_doubt:
+    if cluster.alarms.state_in_doubt:
         return
-    sound = tables.grants.is_uncontested
+    sound = cluster.grants.is_uncontested
     # List the grants before waiting for the disk write, which may not include grants that arrive later.
     here = [key for key in hold.grants if sound(key)]
     try:
-        await writer.on_disk()
+        await cluster.writer.on_disk()
     except Unavailable:
         return
     known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
-    if known and not alarms.state_in_doubt:
-        peers.send(peer, [*_appointment_grants(tables, known), Held(known)])
+    if known and not cluster.alarms.state_in_doubt:
+        cluster.peers.send(peer, [*_appointment_grants(cluster, known), Held(known)])

@@ -47,9 +47,7 @@ class AddressesFeature(Feature):
             on_message={
                 BlockAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
                 SubnetAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
-                Hold: cluster.tasks.in_background(
-                    partial(answers.confirm_grants, cluster, cluster.writer, cluster.peers, cluster.alarms)
-                ),
+                Hold: cluster.tasks.in_background(partial(answers.confirm_grants, cluster)),
             },
             jobs=[
                 Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),

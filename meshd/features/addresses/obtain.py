@@ -10,7 +10,6 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
-from meshd.core.node import Node
 from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
 from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
 from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
@@ -19,7 +18,6 @@ from meshd.features.networks.grant_requests import Refusal
 from meshd.features.networks.networks import book_for, check_gives_addresses
 from meshd.features.networks.peer_waits import not_taken_over
 from meshd.model import EndpointId, HostId, Item, NetworkId
-from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -80,7 +78,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, int):
             return found
         if found.owners[0] in to.cluster.forgotten:
-            raise not_taken_over(to.cluster, to.cluster.node, f"{found.what}, which was forgotten")
+            raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
         if not number:
@@ -125,27 +123,20 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
             # No other host can help, so fall back on this host's recently released and kept addresses.
             return _index(_try_reserve(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise old_version or _with_refusal_cause(
-                cluster, cluster.node, cluster.alarms, space, error, refusals
-            ) from None
+            raise old_version or _with_refusal_cause(cluster, space, error, refusals) from None
 
 
 def _with_refusal_cause(
-    tables: Tables,
-    node: Node,
-    alarms: Alarms,
-    space: IndexSpace,
-    error: Unavailable,
-    refusals: list[Unavailable],
+    cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
 ) -> Unavailable:
     """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
-    if isinstance(error, Full) or alarms.allocation_stopped:
+    if isinstance(error, Full) or cluster.alarms.allocation_stopped:
         return error
-    for holding in free_space_by_owner(space, tables.grants, tables.usage):
-        if holding.free and holding.owner in tables.forgotten:
-            name = tables.host_name(holding.owner)
+    for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
+        if holding.free and holding.owner in cluster.forgotten:
+            name = cluster.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
-            return not_taken_over(tables, node, f"{what} and was forgotten")
+            return not_taken_over(cluster, f"{what} and was forgotten")
     return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
 
 

@@ -23,18 +23,12 @@ from meshd.features.networks.peer_waits import check_fresh
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
 from meshd.system.agent import minimum_version
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 
 def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
-    if not is_local(network) and any(
-        map(_is_low_predicate(cluster, cluster.clock), Layout.of(network).spaces)
-    ):
+    if not is_local(network) and any(map(_is_low_predicate(cluster), Layout.of(network).spaces)):
         cluster.tasks.background(fetch, cluster, grant_requests, network.id)
 
 
@@ -54,8 +48,8 @@ def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
             cluster.tasks.background(fetch, cluster, grant_requests, item.id)
 
 
-def _is_low_predicate(tables: Tables, clock: Clock) -> Callable[[IndexSpace], bool]:
-    return lambda space: is_running_low(space, tables.grants, tables.usage, tables.me, clock.now())
+def _is_low_predicate(cluster: Cluster) -> Callable[[IndexSpace], bool]:
+    return lambda space: is_running_low(space, cluster.grants, cluster.usage, cluster.me, cluster.clock.now())
 
 
 async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
@@ -74,8 +68,7 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
             return
         async with cluster.locks.block_request_lock(network_id):
             for space in filter(
-                _is_low_predicate(cluster, cluster.clock),
-                Layout.of(with_granted_subnets(cluster, item)).spaces,
+                _is_low_predicate(cluster), Layout.of(with_granted_subnets(cluster, item)).spaces
             ):
                 for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
                     if holding.owner in away or not holding.givable:
@@ -94,11 +87,11 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
     """
     cluster = ctx.cluster
-    await check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
-    space = await _requested_range(cluster, cluster.writer, ask)
+    await check_fresh(cluster)
+    space = await _requested_range(cluster, ask)
     if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
         return [grant]
-    grants = _choose_grants(cluster, cluster.alarms, cluster.clock, space, asker, ask)
+    grants = _choose_grants(cluster, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)
     await cluster.writer.commit(grants)
@@ -109,41 +102,38 @@ async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[It
     return grants
 
 
-async def _requested_range(tables: Tables, writer: RecordWriter, ask: BlockAsk) -> IndexSpace:
+async def _requested_range(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
     """Return the range of indices in which the requested addresses lie. Raises Unavailable."""
-    item = tables.store.get(Kind.NETWORK, ask.network)
+    item = cluster.store.get(Kind.NETWORK, ask.network)
     if item is None and ask.exact and ask.size == 1:
-        item = next((each for each in live(tables) if pseudo_network_id(each.id) == ask.network), None)
+        item = next((each for each in live(cluster) if pseudo_network_id(each.id) == ask.network), None)
         if item is not None:
-            if split.creator(tables, item.id) == tables.me:
-                await split.write_root(tables, writer, item.id)
+            if split.creator(cluster, item.id) == cluster.me:
+                await split.write_root(cluster, item.id)
             return space_of(item.id, facts(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")
-    space = Layout.of(with_granted_subnets(tables, item)).space_at(ask.start)
+    space = Layout.of(with_granted_subnets(cluster, item)).space_at(ask.start)
     if space is None or (ask.exact and ask.start + ask.size > space.end):
         raise Unavailable("no subnet known to this host contains these addresses")
     return space
 
 
-def _choose_grants(
-    tables: Tables, alarms: Alarms, clock: Clock, space: IndexSpace, asker: HostId, ask: BlockAsk
-) -> list[Item]:
+def _choose_grants(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
     # Allocation may have stopped while this host waited for other hosts.
-    if alarms.allocation_stopped:
-        raise Unavailable(
-            f"{tables.host_name(tables.me)} has stopped allocating addresses: {alarms.allocation_stopped}"
-        )
-    use, alive = tables.usage.of(ask.network), tables.alive()
+    if cluster.alarms.allocation_stopped:
+        name = cluster.host_name(cluster.me)
+        raise Unavailable(f"{name} has stopped allocating addresses: {cluster.alarms.allocation_stopped}")
+    use, alive = cluster.usage.of(ask.network), cluster.alive()
     # A recently released address is normally not granted, but it is if the peer asks for that very address.
-    busy = {*use.used} if ask.exact else use.busy(clock.now())
+    busy = {*use.used} if ask.exact else use.busy(cluster.clock.now())
     if isinstance(space, SingleSpace):
-        users = [tables.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
+        users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
             # No endpoint outside the requesting host uses the address, so the address may be granted.
             busy.discard(ask.start)
     cut = partial(
-        blocks.transfer, tables.grants, space, tables.me, asker,
+        blocks.transfer, cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, live=len(alive), alive=alive,
     )  # fmt: skip
     if use.kept and not ask.exact:

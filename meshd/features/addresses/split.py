@@ -24,8 +24,8 @@ from meshd.features.addresses.obtain import Recipient
 from meshd.features.networks.networks import by_id, is_local
 from meshd.features.networks.peer_waits import not_taken_over
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 
 async def reserve_single(to: Recipient, ip: bytes) -> None:
@@ -70,11 +70,9 @@ async def _obtain_root(to: Recipient, place: int) -> None:
         hint = "retry once this host has synced with the other hosts"
         raise Unavailable("this host does not know yet which host created the network", hint)
     if host == cluster.me:
-        await write_root(cluster, cluster.writer, network)
+        await write_root(cluster, network)
     elif host in cluster.forgotten:
-        raise not_taken_over(
-            cluster, cluster.node, f"host {cluster.host_name(host)} created the network and was forgotten"
-        )
+        raise not_taken_over(cluster, f"host {cluster.host_name(host)} created the network and was forgotten")
     elif host in cluster.alive():
         await to.ctx.grant_requests.block(host, pseudo_network_id(network), 1, place)
     else:
@@ -178,15 +176,15 @@ def creator(tables: Tables, network: NetworkId) -> HostId | None:
     return None if first is None else first.owner
 
 
-async def write_root(tables: Tables, writer: RecordWriter, network: NetworkId) -> Item:
+async def write_root(cluster: Cluster, network: NetworkId) -> Item:
     """Write the root grant for a network's addresses that are allocated singly, not as an IPv4/IPv6 pair.
 
     The grant makes the network's creator the first owner of all such addresses. Only the creator may call
     this function, or its successor if the creator was forgotten. Raises Unavailable.
     """
-    item = root_grant(tables.grants, network)
+    item = root_grant(cluster.grants, network)
     if item is None:
         raise Unavailable("this host does not know yet which host created the network")
-    if tables.store.get(item.kind, item.id) is None:
-        await writer.commit([item])
+    if cluster.store.get(item.kind, item.id) is None:
+        await cluster.writer.commit([item])
     return item

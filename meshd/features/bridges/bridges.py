@@ -23,10 +23,8 @@ from meshd.features.endpoints import lan
 from meshd.model import ID_BYTES, Bridge, BridgePort, Item, Key, Kind, Version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import EventBus
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 from meshd.system.agent.writer import RecordWriter
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.bridges")
 
@@ -64,9 +62,9 @@ async def read_nic(cluster: Cluster, name: str) -> Nic:
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.nic, name)
 
 
-async def read_nic_basics(reconciler: Reconciler, kernel: Namespace, name: str) -> Nic:
+async def read_nic_basics(cluster: Cluster, name: str) -> Nic:
     """Read a device's basic state, at a cost independent of the number of devices. Raises KernelError."""
-    return await reconciler.in_kernel_thread(kernel.bridging.read_nic_basics, name)
+    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.read_nic_basics, name)
 
 
 async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState, bool]:
@@ -120,7 +118,7 @@ async def _rebuild_record(cluster: Cluster, bridge_id: bytes, nic: Nic) -> Bridg
     The NIC that shares the bridge's MAC is recorded as its port. If that NIC is later removed from the
     bridge, all of the bridge's addresses and routes move to the NIC.
     """
-    ports = [await read_nic_basics(cluster.reconciler, cluster.kernel, name) for name in nic.ports]
+    ports = [await read_nic_basics(cluster, name) for name in nic.ports]
     kept = tuple(
         BridgePort(port.name, port.mac, cluster.boot_id, port.index, nic.index, moved_ms=boottime_ms())
         for port in ports

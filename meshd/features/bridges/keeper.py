@@ -19,9 +19,6 @@ from meshd.features.bridges import ports
 from meshd.features.bridges.bridges import boottime_ms, publish, read_nic_basics, save
 from meshd.model import Bridge, BridgePort
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.bridges")
 
@@ -74,8 +71,8 @@ class PortKeeper:
             if bridge is None or port is None:
                 return
             nic, device = (
-                await read_nic_basics(cluster.reconciler, cluster.kernel, name),
-                await read_nic_basics(cluster.reconciler, cluster.kernel, bridge.name),
+                await read_nic_basics(cluster, name),
+                await read_nic_basics(cluster, bridge.name),
             )
             out = nic.master != bridge.name
             if port.deadline_ms and not nic.missing and (out or device.missing):
@@ -85,7 +82,7 @@ class PortKeeper:
                 cluster.alarms.report(_alarm(bridge, name, nic))
             if nic.missing or device.missing or (out and nic.master):
                 return
-            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, nic.index)
+            had = await ports.device_configuration(cluster, nic.index)
             if not out and not had.count:
                 cluster.alarms.clear(ports.port_alarm(name))
                 return
@@ -113,8 +110,8 @@ class PortKeeper:
             port, boot_id=cluster.boot_id, index=nic.index, bridge_index=device.index
         )
         if not same_boot:
-            had = await ports.device_configuration(cluster.reconciler, cluster.kernel, nic.index)
-            before = await ports.device_configuration(cluster.reconciler, cluster.kernel, device.index)
+            had = await ports.device_configuration(cluster, nic.index)
+            before = await ports.device_configuration(cluster, device.index)
             joined = msgspec.structs.replace(
                 joined, configuration=had.packed, before=before.packed, moved_ms=now
             )
@@ -150,12 +147,12 @@ def _alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     return ports.port_alarm(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
 
 
-async def findings(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> list[Finding]:
+async def findings(cluster: Cluster) -> list[Finding]:
     """List the NICs that are missing from their LAN bridges, for ``meshctl diff``. Raises KernelError."""
     found = []
-    for bridge in [*tables.bridges.values()]:
+    for bridge in [*cluster.bridges.values()]:
         for port in bridge.ports:
-            why = why_not_in_bridge(bridge, await read_nic_basics(reconciler, kernel, port.name))
+            why = why_not_in_bridge(bridge, await read_nic_basics(cluster, port.name))
             if why:
                 found.append(Finding("port", f"dev {port.name} master {bridge.name}", why))
     return found

@@ -35,10 +35,7 @@ from meshd.features.bridges.bridges import (
 from meshd.features.endpoints import lan
 from meshd.model import Bridge, BridgePort, text_mac
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.events import EventBus
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.namespace import Namespace
 
 CONFIRM_S = 60.0
 CONFIRM_MIN_S = 1.0
@@ -122,8 +119,8 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         await _check_may_join(cluster, nic, device)
         owner = await _manager_of(nic, device)
         told = [advice.boot_advice(owner, device.name, nic.name)] if owner is not None else []
-        port = await _port(cluster, cluster.reconciler, cluster.kernel, nic, device, request.confirm_within_s)
-        had = await device_configuration(cluster.reconciler, cluster.kernel, nic.index)
+        port = await _port(cluster, nic, device, request.confirm_within_s)
+        had = await device_configuration(cluster, nic.index)
         told += warnings(bridge, nic.name, had, follows=owner is not None and owner.dhcp)
         joined = msgspec.structs.replace(
             bridge, mac=bridge.mac if bridge.ports else nic.mac, ports=(*bridge.ports, port)
@@ -215,22 +212,18 @@ async def _manager_of(nic: Nic, device: Nic) -> advice.Owner | None:
     return owner
 
 
-async def device_configuration(
-    reconciler: Reconciler, kernel: Namespace, index: int
-) -> rules.DeviceConfiguration:
+async def device_configuration(cluster: Cluster, index: int) -> rules.DeviceConfiguration:
     """Read a device's configuration, such as its addresses and routes. Raises KernelError."""
-    return await reconciler.in_kernel_thread(kernel.bridging.device_configuration, index)
+    return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.device_configuration, index)
 
 
-async def _port(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, nic: Nic, device: Nic, confirm_within_s: float
-) -> BridgePort:
+async def _port(cluster: Cluster, nic: Nic, device: Nic, confirm_within_s: float) -> BridgePort:
     """Build a new bridge port's record, including the current configuration of the NIC and the bridge.
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
-    had = await device_configuration(reconciler, kernel, nic.index)
-    before = await device_configuration(reconciler, kernel, device.index)
+    had = await device_configuration(cluster, nic.index)
+    before = await device_configuration(cluster, device.index)
     if not had.fits:
         raise Conflict(
             f"{nic.name} has {had.count} addresses and routes, too many to move in one step; "
@@ -246,7 +239,7 @@ async def _port(
         )
     now = boottime_ms()
     return BridgePort(
-        nic.name, nic.mac, tables.boot_id, nic.index, device.index,
+        nic.name, nic.mac, cluster.boot_id, nic.index, device.index,
         deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed,
         before=before.packed,
     )  # fmt: skip
@@ -315,7 +308,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
     async with cluster.locks.lan_bridge_lock:
         waiting = pending(cluster)
         if waiting is None:
-            return await current_state(cluster, _confirmed_last(cluster, cluster.events))
+            return await current_state(cluster, _confirmed_last(cluster))
         if waiting.left_s <= 0:
             raise Conflict(
                 f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
@@ -327,16 +320,16 @@ async def confirm(cluster: Cluster) -> BridgeState:
         return await current_state(cluster, waiting.id)
 
 
-def _confirmed_last(tables: Tables, events: EventBus) -> bytes:
+def _confirmed_last(cluster: Cluster) -> bytes:
     """Return the id of the bridge whose port was confirmed last.
 
     Raises Conflict if there is none, or if a port has been rolled back since.
     """
     moved = [
-        (port.moved_ms, bridge_id) for bridge_id, bridge in tables.bridges.items() for port in bridge.ports
+        (port.moved_ms, bridge_id) for bridge_id, bridge in cluster.bridges.items() for port in bridge.ports
     ]
     decided = ("bridge-port-confirmed", "bridge-port-reverted")
-    last = next((e for e in reversed(events.recent()) if e["kind"] in decided), None)
+    last = next((e for e in reversed(cluster.events.recent()) if e["kind"] in decided), None)
     if last is not None and last["kind"] == "bridge-port-reverted":
         what = f"{last['port']} was removed from {last['bridge']}: {last['why']}"
         raise Conflict(

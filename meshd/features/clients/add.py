@@ -77,7 +77,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
         existing = _existing(ctx, network, request, key, listed)
         id_, new = existing or cluster.entropy(ID_BYTES), existing is None
         if new:
-            networks.check_takes_endpoints(cluster, cluster.alarms, networks.facts(network))
+            networks.check_takes_endpoints(cluster, networks.facts(network))
             port = await choose_port(ctx, request.port)
             client = Client(network.id, cluster.me, request.name, key, port, (), wanted_labels, keeper.stamp)
             await cluster.writer.commit([table.item(id_, client)])

@@ -95,7 +95,7 @@ async def _is_heard(trace: Trace, end: End, before: ClientShape) -> bool:
     """Have a client's host probe it, and wait for any packet from the client. Raises MeshdError."""
     cluster = trace.cluster
     path = collect.describe(cluster, end, end, trace.network)
-    asked = collect.question(cluster, cluster.entropy, path, trace.network, watch=True)
+    asked = collect.question(cluster, path, trace.network, watch=True)
     facts = await queries.ask(cluster, bytes.fromhex(end.host), evidence.LOOK, asked)
     if before.received_bytes is None:
         return facts.answer == "answered"

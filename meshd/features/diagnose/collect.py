@@ -11,9 +11,7 @@ from meshd.features.diagnose.facts import End, Path, Underlay
 from meshd.features.diagnose.targets import Trace, is_ours, same_container
 from meshd.features.networks import networks
 from meshd.model import NetworkId, text_ip
-from meshd.system.agent.clock import Entropy
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 
 WATCH_ID_BYTES = 4
 
@@ -65,16 +63,14 @@ def translated(path: Path, ips: Iterable[str], port: int) -> Path:
     return replace(path, translated=tuple(alike[: evidence.TRANSLATED_MAX]))
 
 
-def question(
-    tables: Tables, entropy: Entropy, path: Path, network: NetworkId | None, *, watch: bool
-) -> evidence.Question:
+def question(cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool) -> evidence.Question:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
     return evidence.Question(
         (path.source, path.target),
         (network or b"").hex(),
-        entropy(WATCH_ID_BYTES).hex() if watch else "",
+        cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
         path.port,
-        internal=network is not None and networks.facts(networks.by_id(tables, network)).internal,
+        internal=network is not None and networks.facts(networks.by_id(cluster, network)).internal,
         udp=path.udp,
         translated=path.translated,
         upstream=path.upstream,
@@ -86,7 +82,7 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
 
     Each query completes on both hosts before the next is sent, so that neither host misses a probe.
     """
-    asked = question(cluster, cluster.entropy, path, network, watch=path.reply is None or not path.reply.well)
+    asked = question(cluster, path, network, watch=path.reply is None or not path.reply.well)
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
     if asked.watch:
         await hosts.ask(evidence.BEGIN, asked, required=True)

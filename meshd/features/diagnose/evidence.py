@@ -16,8 +16,6 @@ import msgspec
 import structlog
 import trio
 
-from meshd.config import Settings
-from meshd.core.node import Node
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
 from meshd.core.plan.desired import BRIDGED_DRIVERS
@@ -37,13 +35,9 @@ from meshd.features.hosts import checksums, mtuwatch
 from meshd.features.networks import encryption, overlaps
 from meshd.model import HOST_NETNS, HostId, Kind, Network, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.peers import Peers
 from meshd.system.agent.query import Handler, Query
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.tasks import Tasks
 from meshd.system.kernel.firewall import packetwatch
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.trace")
 
@@ -87,9 +81,7 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
     packets = cluster.kernel.packets
     try:
         devices = [*_devices(cluster, asked).values()]
-        await cluster.reconciler.in_kernel_thread(
-            packets.begin, asked.watch, flows(cluster, cluster.settings, cluster.node, asked), devices
-        )
+        await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked), devices)
     except KernelError as error:
         log.warning("packets cannot be watched", error=str(error))
         return False
@@ -105,18 +97,19 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
     return True
 
 
-async def end(reconciler: Reconciler, kernel: Namespace, asked: Question) -> dict[str, Seen]:
+async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     """Stop tracing packets, and return what happened to each named group of packets (see ``flows``).
 
     "out" and "back" cover the probes of both the container and the daemon. "out_container" and
     "back_container" cover only the container's.
     """
-    found = await reconciler.in_kernel_thread(kernel.packets.end, asked.watch)
+    found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     seen = {flow: to_seen(result) for flow, result in found.items()}
     # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
     # so the two hosts' counts are comparable.
     for flow in ("out", "back"):
-        real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
+        real = seen.get(flow, Seen())
+        counted = seen.pop(f"{flow}_counted", Seen())
         if real.stages:
             seen[f"{flow}_container"] = real
         if real.stages or real.dropped or counted.stages or counted.dropped:
@@ -127,7 +120,7 @@ async def end(reconciler: Reconciler, kernel: Namespace, asked: Question) -> dic
     return seen
 
 
-def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> dict[str, list[str]]:
+def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     """Return the nft matches for each flow (a named group of packets) that this host should trace.
 
     "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
@@ -138,11 +131,13 @@ def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> di
     """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
-    other = bytes.fromhex(asked.other(tables.me).host)
+    other = bytes.fromhex(asked.other(cluster.me).host)
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            *found[word], counted = packetwatch.in_tunnel(*ips, settings.vxlan.port, asked.port * asked.udp)
+            *found[word], counted = packetwatch.in_tunnel(
+                *ips, cluster.settings.vxlan.port, asked.port * asked.udp
+            )
             found[f"{word}_counted"] = [counted]
             # For replies from outside the cluster, match any destination address: because of masquerading
             # they are addressed to the host, not the container.
@@ -157,16 +152,16 @@ def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> di
                 )
             if sender.host:
                 found[f"{word}_arp"] = packetwatch.resolution(ips[0])
-        sent = sender.host == tables.me.hex()
-        for kind, (address, here, there) in _ports(tables, node, asked).items():
+        sent = sender.host == cluster.me.hex()
+        for kind, (address, here, there) in _ports(cluster, asked).items():
             match = packetwatch.between_hosts(address, there if sent else here, sent=sent)
-            if sent and sites.is_translated(node, other):  # the other host's router chose its port
+            if sent and sites.is_translated(cluster.node, other):  # the other host's router chose its port
                 match = packetwatch.from_port(address, here)
             found[f"{kind}_{word}"] = [match]
     if asked.handshake and source.ip and target.ip:
         found["acknowledged"] = [packetwatch.acknowledgements(source.ip, target.ip, asked.port)]
-    if gossip := _ports(tables, node, asked).get("gossip"):
-        address, port = stream_address(node, other) or gossip[::2]
+    if gossip := _ports(cluster, asked).get("gossip"):
+        address, port = stream_address(cluster.node, other) or gossip[::2]
         own_port = gossip[1]
         found["control_asked"] = [packetwatch.connections_from(address, own_port)]
         found["control_out"] = [packetwatch.connections(address, port, sent=True)]
@@ -178,20 +173,21 @@ def flows(tables: Tables, settings: Settings, node: Node, asked: Question) -> di
     return found
 
 
-def _ports(tables: Tables, node: Node, asked: Question) -> dict[str, tuple[str, int, int]]:
+def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]:
     """Return (other host's address, local port, remote port) for gossip and, if used, for WireGuard.
 
     The keys are "gossip" and "sealed". The result is empty if the path involves no other known host.
     """
-    other = bytes.fromhex(asked.other(tables.me).host)
-    address = node.address_of(other)
-    if address is None or other == tables.me:
+    other = bytes.fromhex(asked.other(cluster.me).host)
+    address = cluster.node.address_of(other)
+    if address is None or other == cluster.me:
         return {}
-    found = {"gossip": (address.host, tables.members[tables.me].address.port, address.port)}
-    network = tables.networks.get(bytes.fromhex(asked.network))
-    mine, theirs = tables.hosts.get(tables.me), tables.hosts.get(other)
+    found = {"gossip": (address.host, cluster.members[cluster.me].address.port, address.port)}
+    network = cluster.networks.get(bytes.fromhex(asked.network))
+    mine = cluster.hosts.get(cluster.me)
+    theirs = cluster.hosts.get(other)
     if network is not None and is_encrypted(network) and mine is not None and theirs is not None:
-        outer = address.host if other in node.routes.topology.indirect else text_ip(theirs.vtep)
+        outer = address.host if other in cluster.node.routes.topology.indirect else text_ip(theirs.vtep)
         found["sealed"] = (outer, mine.tunnel_port, theirs.tunnel_port)
     return found
 
@@ -218,19 +214,9 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             log.warning("a path is not known in full", lacks=field, error=str(error))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(
-            note, "interfaces", _interfaces, cluster, cluster.reconciler, cluster.kernel, asked
-        )
+        nursery.start_soon(note, "interfaces", _interfaces, cluster, asked)
         if other not in ("", cluster.me.hex()):
-            nursery.start_soon(
-                note,
-                "carried",
-                mtuwatch.measure,
-                cluster.node,
-                cluster.gossip,
-                cluster.clock,
-                bytes.fromhex(other),
-            )
+            nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
             nursery.start_soon(
                 note,
                 "obstacles",
@@ -239,12 +225,12 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
                 bytes.fromhex(other),
                 bytes.fromhex(asked.network),
             )
-            found |= sites.route(cluster, cluster.node, bytes.fromhex(other))._asdict()
+            found |= sites.route(cluster, bytes.fromhex(other))._asdict()
         if asked.watch:
             nursery.start_soon(note, "missing", _missing, cluster, asked)
             if network is not None:
                 nursery.start_soon(note, "overlaps", _overlaps, cluster, network, asked.ends)
-            nursery.start_soon(_send_probes, cluster, cluster.peers, cluster.node, cluster.tasks, asked)
+            nursery.start_soon(_send_probes, cluster, asked)
             if _is_here(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
     missing = {f"{each.object} {each.what}: {each.why}": each for each in found.pop("missing", ())}
@@ -261,12 +247,9 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
     try:
         before = await in_kernel_thread(survey.read_counters)
         if asked.watch:
-            await _send_probes(cluster, cluster.peers, cluster.node, cluster.tasks, asked)
+            await _send_probes(cluster, asked)
         found = await in_kernel_thread(
-            survey.survey,
-            _devices(cluster, asked),
-            _packets(cluster, cluster.settings, cluster.node, asked),
-            before,
+            survey.survey, _devices(cluster, asked), _packets(cluster, asked), before
         )
     except MeshdError:
         raise
@@ -299,7 +282,8 @@ def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question
 def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     """Return the names of this host's devices on the path, by role ("bridge", "underlay" and so on)."""
     network_id = bytes.fromhex(asked.network)
-    network, mine = tables.networks.get(network_id), tables.hosts.get(tables.me)
+    network = tables.networks.get(network_id)
+    mine = tables.hosts.get(tables.me)
     found = {"underlay": mine.nic if mine is not None else ""}
     if network is not None and network.driver in BRIDGED_DRIVERS:
         found |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
@@ -312,24 +296,25 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     return found
 
 
-def _packets(tables: Tables, settings: Settings, node: Node, asked: Question) -> dict[str, Packet]:
+def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
     """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
     source, target = asked.ends
     found: dict[str, Packet] = {}
-    ports = _ports(tables, node, asked)
+    ports = _ports(cluster, asked)
     if "gossip" in ports:
-        own, (address, _, port) = text_ip(tables.hosts[tables.me].vtep), ports["gossip"]
+        own = text_ip(cluster.hosts[cluster.me].vtep)
+        (address, _, port) = ports["gossip"]
         found["control"] = Packet(address, own, protocol=socket.IPPROTO_TCP, port=port)
-        theirs = tables.hosts.get(bytes.fromhex(asked.other(tables.me).host))
-        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, settings.vxlan.port)
+        theirs = cluster.hosts.get(bytes.fromhex(asked.other(cluster.me).host))
+        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, cluster.settings.vxlan.port)
         address, _, port = ports.get("sealed", vxlan)
         found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
-    bridge = _devices(tables, asked).get("bridge")
+    bridge = _devices(cluster, asked).get("bridge")
     if bridge and source.ip and not target.host:
         protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP if asked.port else 0
         found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
         found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
-    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(tables, end)}
+    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(cluster, end)}
     for server in asked.upstream[:1]:
         found["relay"] = Packet(server, protocol=socket.IPPROTO_UDP, port=53)
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
@@ -350,7 +335,8 @@ async def _overlaps(cluster: Cluster, network: Network, ends: tuple[End, End]) -
 def _is_here(tables: Tables, end: End) -> bool:
     """Return whether an end of the path is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
-    endpoint, at = tables.endpoints.get(id_), tables.attachments.get(id_)
+    endpoint = tables.endpoints.get(id_)
+    at = tables.attachments.get(id_)
     if endpoint is None or at is None or not end.ip or not at.host_if.startswith(names.VETH):
         return False
     return ip_address(end.ip).packed in endpoint.ips
@@ -364,16 +350,14 @@ def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int,
                 yield each.id, (item.version.incarnation, item.version.counter)
 
 
-async def _interfaces(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, asked: Question
-) -> dict[str, Interface]:
+async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]:
     """Inspect the interface of each end of the path that is a container on this host."""
     found: dict[str, Interface] = {}
     for each in asked.ends:
-        at = tables.attachments.get(bytes.fromhex(each.id))
+        at = cluster.attachments.get(bytes.fromhex(each.id))
         if at is None or at.netns_cookie == HOST_NETNS:
             continue
-        there = await reconciler.in_kernel_thread(kernel.far_end, at.host_if)
+        there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
         if there is not None:
             found[each.id] = Interface(True, there.name, there.up, there.ips)
         # The interface was not found. If it is a veth, it is certainly gone. A macvlan or ipvlan may be in a
@@ -407,7 +391,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
 _WORD = re.compile(r"[\w:.]+")
 
 
-async def _send_probes(tables: Tables, peers: Peers, node: Node, tasks: Tasks, asked: Question) -> None:
+async def _send_probes(cluster: Cluster, asked: Question) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
@@ -415,11 +399,11 @@ async def _send_probes(tables: Tables, peers: Peers, node: Node, tasks: Tasks, a
 
     Also connect to the other daemon, so that the trace shows where TCP is dropped.
     """
-    other = bytes.fromhex(asked.other(tables.me).host)
-    if other != tables.me and (address := node.address_of(other)) is not None:
-        tasks.background(peers.streams.check, other, address)
-    source, target = asked.ends if _is_here(tables, asked.ends[0]) else reversed(asked.ends)
-    crosses = _is_here(tables, source) and target.host not in ("", source.host)
+    other = bytes.fromhex(asked.other(cluster.me).host)
+    if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
+        cluster.tasks.background(cluster.peers.streams.check, other, address)
+    source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
+    crosses = _is_here(cluster, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
         if crosses:
             with suppress(OSError), _as(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock:
@@ -476,6 +460,6 @@ def handlers(cluster: Cluster) -> list[Handler]:
     return [
         BEGIN.answered_by(lambda asked: begin(cluster, checked(asked))),
         LOOK.answered_by(lambda asked: look(cluster, checked(asked))),
-        END.answered_by(lambda asked: end(cluster.reconciler, cluster.kernel, checked(asked))),
+        END.answered_by(lambda asked: end(cluster, checked(asked))),
         EXAMINE.answered_by(lambda asked: examine(cluster, checked(asked))),
     ]

@@ -11,7 +11,6 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm
-from meshd.core.node import Node
 from meshd.core.node.dismissal import FORGOTTEN
 from meshd.core.swim.members import Member, State
 from meshd.features.diagnose import facts, sites
@@ -19,7 +18,6 @@ from meshd.features.diagnose.facts import Answer, Step
 from meshd.features.hosts import address_checks, admission_checks, health, ownaddress
 from meshd.features.relays import reachability
 from meshd.model import HostId, NetworkId
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -59,14 +57,14 @@ async def obstacles(cluster: Cluster, host: HostId, network: NetworkId = b"") ->
         steps += await sites.obstacles(cluster, host, network)
     # Behind NAT, a host's own address says nothing about where it is reached.
     if other is not None and cluster.node.routes.reach(host).kind not in ("direct", "lan"):
-        steps += _other_key(cluster, cluster.node, cluster.clock, other)
+        steps += _other_key(cluster, other)
     elif other is not None:
         if apart := address_checks.mixed_families_alarm(me, [other]):
             steps.append(_reported(cluster, apart, "address"))
         by_turns = cluster.alarms.is_active(address_checks.SHARED)
         steps += _shared_address(cluster, (other, me), by_turns=by_turns)
-        steps += _other_key(cluster, cluster.node, cluster.clock, other)
-        steps += await _wrong_address(cluster, cluster.node, cluster.clock, other)
+        steps += _other_key(cluster, other)
+        steps += await _wrong_address(cluster, other)
     # A full disk loses no packets, so it is mentioned but never blamed.
     return (
         *steps,
@@ -82,7 +80,7 @@ async def _mistaken_for_nat(cluster: Cluster, other: Member) -> list[Step]:
     if apart and cluster.node.routes.reach(other.id).kind == "none":
         steps.append(_reported(cluster, apart, "address"))
     if address_checks.needs_advertise(cluster, other):
-        steps += await _wrong_address(cluster, cluster.node, cluster.clock, other, must_answer=True)
+        steps += await _wrong_address(cluster, other, must_answer=True)
     return steps
 
 
@@ -110,12 +108,12 @@ def _shared_address(tables: Tables, ends: tuple[Member, Member], *, by_turns: bo
                 return
 
 
-def _other_key(tables: Tables, node: Node, clock: Clock, other: Member) -> Iterator[Step]:
+def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
     """Report that the latest datagrams from a host's address cannot be decrypted."""
-    source, at = node.key_exchange.last_unknown_key
-    recent = clock.now() - at < admission_checks.UNREADABLE_S
+    source, at = cluster.node.key_exchange.last_unknown_key
+    recent = cluster.clock.now() - at < admission_checks.UNREADABLE_S
     if source == other.address and recent and (other.last_seen is None or other.last_seen < at):
-        name, here = tables.host_name(other.id), tables.host_name(tables.me)
+        name, here = cluster.host_name(other.id), cluster.host_name(cluster.me)
         detail = (
             f"the daemon at {name}'s address {source} uses a ring key that {here} does not have: "
             "it belongs to another cluster, or one of the two hosts has an outdated key"
@@ -127,25 +125,23 @@ def _other_key(tables: Tables, node: Node, clock: Clock, other: Member) -> Itera
         yield Step("key", "wrong", detail, name, remedy)
 
 
-async def _wrong_address(
-    tables: Tables, node: Node, clock: Clock, other: Member, *, must_answer: bool = False
-) -> list[Step]:
+async def _wrong_address(cluster: Cluster, other: Member, *, must_answer: bool = False) -> list[Step]:
     """Report a host whose gossip comes from one address, while it advertises another that does not answer.
 
     The difference alone proves nothing, because a host may be reachable at several addresses. With
     ``must_answer``, the host is reported only if it accepts connections at the address that it sends from.
     """
-    source, advertised = node.heard_from.get(other.id), other.address
+    source, advertised = cluster.node.heard_from.get(other.id), other.address
     if source is None or source.packed == advertised.packed:
         return []
     if (answer := await connect(advertised.host, advertised.port)) == "answered":
         return []
-    name = tables.host_name(other.id)
+    name = cluster.host_name(other.id)
     detail = f"{name} advertises {advertised.host}, where meshd does not answer, "
     detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
     remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
     if await connect(source.host, advertised.port) != "answered":
-        just_heard = other.last_seen is not None and clock.now() - other.last_seen <= JUST_HEARD_S
+        just_heard = other.last_seen is not None and cluster.clock.now() - other.last_seen <= JUST_HEARD_S
         if must_answer or answer == "refused" or not just_heard:
             return []
         remedy = f"if the other hosts can reach {name} at {source.host}: {remedy}"

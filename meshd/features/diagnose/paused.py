@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from meshd.config import Settings
 from meshd.core.state.readiness import Health
 from meshd.errors import MeshdError
 from meshd.features.diagnose.dockeradvice import HEALTH_LOG_QUERY, UNPAUSE_QUERY, unpause
@@ -23,7 +22,6 @@ from meshd.features.services.model.table import Backend
 from meshd.model import EndpointId
 from meshd.system.agent import hooks
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 
 # The faults that a pause explains. Any other is a second fault, with evidence of its own.
 SYMPTOMS = (Cause.CONTAINER, Cause.ANSWER, Cause.REPLY, Cause.BACKENDS)
@@ -37,9 +35,7 @@ async def review(trace: Trace, behind: Sequence[EndpointId], found: list[Finding
         found = [*found, replace(source, label="application").step("warn")]
     paused = (id_ for id_ in behind if (each := cluster.endpoints.get(id_)) and each.health == Health.PAUSED)
     pause = await _reported(cluster, next((end_of(cluster, id_) for id_ in paused), target))
-    pause = pause or _frozen(
-        cluster, cluster.settings, target, request.inside.get(target.id, Survey()).frozen
-    )
+    pause = pause or _frozen(cluster, target, request.inside.get(target.id, Survey()).frozen)
     if pause is None:
         return found
     found = [each for each in found if not (isinstance(each, Step) and each.step == "application")]
@@ -81,15 +77,15 @@ async def _reported(cluster: Cluster, end: End) -> Fault | None:
     return Place(end.host_name).fault_line(Cause.PAUSED, detail, command)
 
 
-def _frozen(tables: Tables, settings: Settings, end: End, cgroup: str) -> Fault | None:
+def _frozen(cluster: Cluster, end: End, cgroup: str) -> Fault | None:
     """Return a fault if the server in ``end``'s network namespace is in the frozen ``cgroup``."""
     if not cgroup:
         return None
     place = Place(end.host_name)
     detail = f"the container that serves this port of {end.name} is paused: its cgroup {cgroup} is frozen"
-    found, attachment = CONTAINER_ID.search(cgroup), tables.attachments.get(bytes.fromhex(end.id))
+    found, attachment = CONTAINER_ID.search(cgroup), cluster.attachments.get(bytes.fromhex(end.id))
     if found and found["podman"]:
         return place.fault(Cause.PAUSED, detail, "podman", "unpause", found["id"])
     if found and attachment is not None and attachment.owner.startswith("docker/"):
-        return place.fault_line(Cause.PAUSED, detail, unpause(settings.docker, found["id"]))
+        return place.fault_line(Cause.PAUSED, detail, unpause(cluster.settings.docker, found["id"]))
     return place.fault(Cause.PAUSED, detail, hint="resume it with the program that paused it")

@@ -214,7 +214,7 @@ def _no_backend(trace: Trace, service: Service) -> Fault:
 async def _watch(trace: Trace, path: Path, server: End) -> Path:
     """Have the publishing host trace an outside client's packets for WATCH_S, and survey the way back."""
     cluster, host, hosts = trace.cluster, path.target.host, relay.Hosts(trace.cluster, [path.target.host])
-    inward = replace(collect.question(cluster, cluster.entropy, path, None, watch=True), handshake=True)
+    inward = replace(collect.question(cluster, path, None, watch=True), handshake=True)
     network = cluster.endpoints[bytes.fromhex(server.id)].network
     back = evidence.Question((replace(server, host=host), path.source), network.hex(), inward.watch)
 

@@ -12,7 +12,6 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.node import Node
 from meshd.core.plan.tunnel import SITE
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, MeshdError
@@ -23,7 +22,6 @@ from meshd.features.diagnose.path import AWAY, restart_if_hung
 from meshd.features.diagnose.sites import lost_relay, stream_address
 from meshd.features.hosts import queries
 from meshd.model import HostId
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
@@ -92,15 +90,13 @@ class Hosts:
                 if not required:
                     return
                 id_ = bytes.fromhex(host)
-                closed = None if host in self.through else await _closed(cluster, cluster.node, id_)
+                closed = None if host in self.through else await _closed(cluster, id_)
                 if closed is not None and await self._find_relay(host):
                     await one(host)
                 elif closed is None and direct:
                     self.silent[host] = _hung(cluster, id_)
                 elif closed is not None and closed.timed_out:
-                    self.silent[host] = await _explain_timeout(
-                        cluster, cluster.node, cluster.clock, id_, closed
-                    )
+                    self.silent[host] = await _explain_timeout(cluster, id_, closed)
                 else:
                     self.silent[host] = closed or Silence(error.what, error.hint)
 
@@ -166,26 +162,26 @@ async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
     """Pass a query about a path on to another member, and return its answer. Raises MeshdError."""
     host = bytes.fromhex(asked.host)
     if not asked.name:
-        reached = host in cluster.members and await _closed(cluster, cluster.node, host) is None
+        reached = host in cluster.members and await _closed(cluster, host) is None
         return msgspec.Raw(msgspec.json.encode(reached))
     if asked.question is None:
         raise BadRequest("the question is not understood")
     return await queries.ask(cluster, host, Query(asked.name, Question, msgspec.Raw), checked(asked.question))
 
 
-async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
+async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address, name = stream_address(node, host), tables.host_name(host)
-    if address is None or host == tables.me:
+    address, name = stream_address(cluster.node, host), cluster.host_name(host)
+    if address is None or host == cluster.me:
         return None
-    back = shell.meshctl("ping", tables.host_name(tables.me))
+    back = shell.meshctl("ping", cluster.host_name(cluster.me))
     if (answer := await connect(address.host, address.port)) == "refused":
         why = (
             f"{address} refuses connections: either no daemon runs on {name}, "
             "or it listens on another address or port, or a firewall rejects them"
         )
         return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
-    if answer in SILENT and (relay := lost_relay(tables, node, host)):
+    if answer in SILENT and (relay := lost_relay(cluster, host)):
         why = (
             f"{name} was reached through the relay {relay}, which is down or has left; {name} may be running"
         )
@@ -204,51 +200,49 @@ async def _closed(tables: Tables, node: Node, host: HostId) -> Silence | None:
     return None
 
 
-async def _explain_timeout(
-    tables: Tables, node: Node, clock: Clock, host: HostId, closed: Silence
-) -> Silence:
+async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> Silence:
     """Refine ``closed``, a timeout of ``host``, by testing its other ports and a few other hosts."""
-    members = sorted(tables.members.values(), key=lambda each: each.state != State.ALIVE)
-    peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in tables.forgotten]
-    others = [each for each in peers if each not in (tables.me, host)][:RELAYS_TRIED]
+    members = sorted(cluster.members.values(), key=lambda each: each.state != State.ALIVE)
+    peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in cluster.forgotten]
+    others = [each for each in peers if each not in (cluster.me, host)][:RELAYS_TRIED]
     silent: list[HostId] = []
 
     async def test(other: HostId) -> None:
-        if (found := await _closed(tables, node, other)) is not None and found.timed_out:
+        if (found := await _closed(cluster, other)) is not None and found.timed_out:
             silent.append(other)
 
     async with trio.open_nursery() as nursery:
         for other in others:
             nursery.start_soon(test, other)
-        blocked = await _only_port_blocked(tables, node, clock, host)
+        blocked = await _only_port_blocked(cluster, host)
     if blocked is not None or len(silent) < len(others):
         return blocked or closed
-    me, name = tables.host_name(tables.me), tables.host_name(host)
+    me, name = cluster.host_name(cluster.me), cluster.host_name(host)
     here = f"on {me} (its link, a firewall, or another machine with its address)"
     if not others:  # with two hosts, silence does not show which of them is at fault
         return msgspec.structs.replace(closed, why=f"{closed.why}, unless the fault is {here}")
-    names = ", ".join([name, *map(tables.host_name, others)])
+    names = ", ".join([name, *map(cluster.host_name, others)])
     why = f"none of the hosts tried ({names}) answers {me}, so the fault is probably {here}"
     remedy = f"test this host from another one, on {name}: {shell.meshctl('ping', me)}"
     return Silence(why, remedy, timed_out=True, isolated=True)
 
 
-async def _only_port_blocked(tables: Tables, node: Node, clock: Clock, host: HostId) -> Silence | None:
+async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
     """Test whether a host that is silent on its gossip port answers on another TCP port, or over UDP.
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
     """
-    if (address := stream_address(node, host)) is None:
+    if (address := stream_address(cluster.node, host)) is None:
         return None
-    name, back = tables.host_name(host), shell.meshctl("ping", tables.host_name(tables.me))
+    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
     if await connect(address.host, PROBE_PORT) in SILENT:
-        member = tables.members.get(host)
+        member = cluster.members.get(host)
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
-        if heard is None or clock.now() - heard > 2 * CONNECT_S:
+        if heard is None or cluster.clock.now() - heard > 2 * CONNECT_S:
             return None
         if address.packed.startswith(SITE):
-            ends = (tables.hosts[each] for each in (tables.me, host) if each in tables.hosts)
+            ends = (cluster.hosts[each] for each in (cluster.me, host) if each in cluster.hosts)
             ports = " and ".join(sorted({str(each.tunnel_port) for each in ends}))
             why = f"{name} does not answer inside the WireGuard tunnel, although its gossip arrives"
             remedy = (

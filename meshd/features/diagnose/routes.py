@@ -37,7 +37,7 @@ async def diff(cluster: Cluster) -> DiffShape:
     """Compare the desired state with the kernel, including the features' objects. Raises KernelError."""
     found = await cluster.reconciler.diff()
     missing = [Finding(each.object, each.what, each.why, each.remedy) for each in found["missing"]]
-    missing += await keeper.findings(cluster, cluster.reconciler, cluster.kernel)
+    missing += await keeper.findings(cluster)
     findings = {**found, "missing": [*missing, *await cluster.hooks.missing()]}
     return DiffShape(not findings["missing"] and not findings["stale"], **findings)
 

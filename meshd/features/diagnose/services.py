@@ -146,7 +146,7 @@ def _backend_steps(trace: Trace, failures: dict[EndpointId, str]) -> Iterator[St
         detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""
         if backend.active and backend.state != "ready":
             detail += "; it is used because no backend is ready"
-        route = sites.route(trace.cluster, trace.cluster.node, endpoint.host)
+        route = sites.route(trace.cluster, endpoint.host)
         if route.relay and trace.source.host == trace.cluster.me.hex():
             detail += f"; {route.route}"
         yield Step("backend", "ok" if backend.active else "out", detail, host)

@@ -41,28 +41,28 @@ def is_translated(node: Node, host: HostId) -> bool:
     return bool(node.routes.topology.seen_at.get(host))
 
 
-def lost_relay(tables: Tables, node: Node, host: HostId) -> str:
+def lost_relay(cluster: Cluster, host: HostId) -> str:
     """Return the name of the relay on the last path to a host, if that relay is not alive, or else ""."""
-    relay = node.routes.reach(host).relay if host in tables.members else b""
-    return tables.host_name(relay) if relay and relay not in tables.alive() else ""
+    relay = cluster.node.routes.reach(host).relay if host in cluster.members else b""
+    return cluster.host_name(relay) if relay and relay not in cluster.alive() else ""
 
 
-def route(tables: Tables, node: Node, host: HostId) -> RouteFacts:
+def route(cluster: Cluster, host: HostId) -> RouteFacts:
     """Describe this host's path to another."""
-    if host not in tables.members:
+    if host not in cluster.members:
         return RouteFacts()
-    reach = node.routes.reach(host)
+    reach = cluster.node.routes.reach(host)
     direct = reach.kind not in ("relay", "none")
-    translated = is_translated(node, host)
+    translated = is_translated(cluster.node, host)
     if reach.lost:
         return RouteFacts(direct=direct, translated=translated)
-    relay = tables.host_name(reach.relay) if reach.relay else ""
+    relay = cluster.host_name(reach.relay) if reach.relay else ""
     how = {
         "lan": f"over their LAN, at {reach.address.host}",
         "nat": f"through NAT, at {reach.address.host}",
         "relay": f"through the relay {relay}",
     }.get(reach.kind)
-    sentence = f"{tables.host_name(tables.me)} reaches {tables.host_name(host)} {how}" if how else ""
+    sentence = f"{cluster.host_name(cluster.me)} reaches {cluster.host_name(host)} {how}" if how else ""
     return RouteFacts(sentence, relay, direct, translated)
 
 
@@ -71,7 +71,7 @@ async def obstacles(cluster: Cluster, host: HostId, network: NetworkId) -> list[
     if plain := reachability.plain_overlay_alarm(cluster, network, [host]):
         return [_step(cluster, plain)]
     # If a direct path has broken, its fault is the better diagnosis.
-    if not reachability.has_no_path(cluster, host) or route(cluster, cluster.node, host).direct:
+    if not reachability.has_no_path(cluster, host) or route(cluster, host).direct:
         return []
     # A relay knows best why it forwards nothing.
     relays = [each for each in cluster.members[cluster.me].facts.relays if each != host]

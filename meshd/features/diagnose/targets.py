@@ -127,7 +127,7 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
         ends = pair(cluster, from_id, to_id, ip)
         return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
     if ip is None:
-        raise _unknown_target(cluster, cluster.events, end_of(cluster, from_id), text)
+        raise _unknown_target(cluster, end_of(cluster, from_id), text)
     ends = end_of(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
     return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
 
@@ -226,12 +226,12 @@ async def hosts_at(context: Context, address: str, *, ask: bool = True) -> list[
     return hosts or (await hostports.hosts_with(cluster, context.served, address) if ask else [])
 
 
-def _unknown_target(tables: Tables, events: EventBus, source: End, text: str) -> NotFound:
-    hint = _removed(events, text) or "meshctl endpoint ls lists them; or give an address"
-    if "." in text and source.host != tables.me.hex():
+def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
+    hint = _removed(cluster.events, text) or "meshctl endpoint ls lists them; or give an address"
+    if "." in text and source.host != cluster.me.hex():
         hint += f". A DNS name is resolved only as root on {source.host_name}: "
         hint += shell.meshctl("trace", source.name, text[:253])
-    if name := _failed_host(tables):
+    if name := _failed_host(cluster):
         hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
         hint += shell.meshctl("ping", name)
     return NotFound(f"no endpoint {text[:80]!r}", hint)

@@ -23,8 +23,7 @@ from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
 from meshd.features.dns.watch import Watch
 from meshd.features.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # source addresses of this host's queries
 
@@ -49,16 +48,10 @@ class Directory:
     """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
     def __init__(
-        self,
-        tables: Tables,
-        reconciler: Reconciler,
-        static_names: StaticNames,
-        resolvers: HostResolvers,
-        state_dir: str,
+        self, cluster: Cluster, static_names: StaticNames, resolvers: HostResolvers, state_dir: str
     ) -> None:
-        self.projects = ProjectNames(tables.me, state_dir, self.forget)
-        self._tables = tables
-        self._reconciler = reconciler
+        self.projects = ProjectNames(cluster.me, state_dir, self.forget)
+        self._cluster = cluster
         self._static_names = static_names
         self._resolvers = resolvers
         self._names = Names()
@@ -86,7 +79,7 @@ class Directory:
         """Note that an endpoint was added, changed or removed."""
         self._due.setdefault(id_, before)
         self._wake.set()
-        if before is not None and id_ not in self._tables.endpoints:
+        if before is not None and id_ not in self._cluster.endpoints:
             self.askers.difference_update(map(text_ip, before.ips))
 
     def use_services(self, services: ServiceNames) -> None:
@@ -153,7 +146,7 @@ class Directory:
         return View([id_.hex() for id_ in client.networks], client.search, packed, vacant)
 
     def _names_on(self, id_: NetworkId) -> NetworkNames:
-        network, services = self._tables.networks[id_], self._services.on(id_) if self._services else []
+        network, services = self._cluster.networks[id_], self._services.on(id_) if self._services else []
         subnets = [each.cidr for each in network.subnets]
         return NetworkNames(f".{network.name.lower()}", subnets, self._names.on(id_), services)
 
@@ -162,7 +155,7 @@ class Directory:
 
         Unlike new names, these resolve at once, because the kernel still has the previous daemon's entries.
         """
-        self._due = dict.fromkeys(self._tables.endpoints)
+        self._due = dict.fromkeys(self._cluster.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):
             self._index(ids[start : start + INDEX_BATCH])
@@ -173,9 +166,9 @@ class Directory:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            self._index([id_ for id_ in self._due if id_ not in self._tables.endpoints])
+            self._index([id_ for id_ in self._due if id_ not in self._cluster.endpoints])
             due = [*self._due]
-            await self._reconciler.settled()
+            await self._cluster.reconciler.settled()
             self._index(due)
 
     def publish(self, ids: Iterable[EndpointId]) -> None:
@@ -185,7 +178,7 @@ class Directory:
     def _index(self, ids: list[EndpointId]) -> None:
         due = [id_ for id_ in ids if id_ in self._due]
         for id_ in due:
-            self._names.put(id_, self._due.pop(id_), self._tables.endpoints.get(id_))
+            self._names.put(id_, self._due.pop(id_), self._cluster.endpoints.get(id_))
         if due:
             self.forget()
 
@@ -222,11 +215,11 @@ class Directory:
         self._cached_bytes += ENTRY_BYTES + size
 
     def _current_zone(self) -> Zone:
-        tables = self._tables
+        cluster = self._cluster
         if self._zone is None:
-            failed = {member.id for member in tables.members.values() if member.state == State.FAILED}
+            failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
             static, reach = self._static_names, Reach(failed | self._off, self._broken)
-            self._zone = Zone(self._names, tables.endpoints, tables.networks, static, reach, self._services)
+            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 
     def client(self, source: str) -> Client | None:
@@ -240,36 +233,36 @@ class Directory:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
             self._count_cached_bytes(0)
-            self._clients[ids] = self.client_with(ids & self._tables.attachments.keys(), ())
+            self._clients[ids] = self.client_with(ids & self._cluster.attachments.keys(), ())
         return self._clients[ids]
 
     def _identify(self, source: str) -> Client | None:
-        tables = self._tables
+        cluster = self._cluster
         if source in HOST_SOURCES:
-            return Client(tuple(sorted(tables.networks)))
+            return Client(tuple(sorted(cluster.networks)))
         ip, local = Address(source, 0).packed, self._local_networks()
-        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in tables.attachments]
+        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [
-            other for id_ in ids for other in tables.attachments.in_same_namespace(tables.attachments[id_])
+            other for id_ in ids for other in cluster.attachments.in_same_namespace(cluster.attachments[id_])
         ]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
-        return self.client_with(ids, (id_ for id_ in local if contains(tables.networks[id_], ip)))
+        return self.client_with(ids, (id_ for id_ in local if contains(cluster.networks[id_], ip)))
 
     def client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
         """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
-        tables = self._tables
-        endpoints = [tables.endpoints[id_] for id_ in ids if id_ in tables.endpoints]
+        cluster = self._cluster
+        endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
         found = {each.network for each in endpoints} or set(otherwise)
-        networks = tuple(sorted(found & tables.networks.keys()))
+        networks = tuple(sorted(found & cluster.networks.keys()))
         if not networks:
             return None
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
-        local = (tables.attachments[id_] for id_ in ids if id_ in tables.attachments)
+        local = (cluster.attachments[id_] for id_ in ids if id_ in cluster.attachments)
         searches = not namespace and all(map(self._searches_first, local))
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
         project = max((compose.origin(each.labels).project for each in endpoints), default="")
-        internal = all(tables.networks[id_].internal for id_ in networks)
+        internal = all(cluster.networks[id_].internal for id_ in networks)
         reserved = frozenset(name for each in endpoints for name in self.projects.reserved_for(each.labels))
         return Client(networks, internal, namespace, search, project, reserved)
 
@@ -292,7 +285,7 @@ class Directory:
                 (id_ in client.networks and not isolates_ports(network))
                 or server in [subnet.gateway for subnet in network.subnets]
                 for id_ in self._local_networks()
-                if contains(network := self._tables.networks[id_], ip)
+                if contains(network := self._cluster.networks[id_], ip)
             )
         return self._reachable[source, server]
 
@@ -303,11 +296,11 @@ class Directory:
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""
         ip = Address(address.partition("%")[0], 0).packed
-        return any(contains(self._tables.networks[id_], ip) for id_ in self._local_networks())
+        return any(contains(self._cluster.networks[id_], ip) for id_ in self._local_networks())
 
     def _local_networks(self) -> list[NetworkId]:
         """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""
-        tables = self._tables
-        networks = tables.networks
-        used = tables.endpoints.networks_of(tables.me)
+        cluster = self._cluster
+        networks = cluster.networks
+        used = cluster.endpoints.networks_of(cluster.me)
         return [id_ for id_ in used if id_ in networks and networks[id_].driver not in LAN_DRIVERS]

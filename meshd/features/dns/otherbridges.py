@@ -16,9 +16,7 @@ import trio
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import KernelError
 from meshd.features.dns.redirect import Redirect
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
-from meshd.system.kernel.namespace import Namespace
+from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.watch import RTNLGRP_LINK
 
@@ -31,10 +29,8 @@ REST, REST_MAX_S = 2, 0.1
 class OtherBridges:
     """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
 
-    def __init__(self, tables: Tables, reconciler: Reconciler, kernel: Namespace, redirect: Redirect) -> None:
-        self._tables = tables
-        self._reconciler = reconciler
-        self._kernel = kernel
+    def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
+        self._cluster = cluster
         self._redirect = redirect
         self._changed = trio.Event()
 
@@ -84,7 +80,9 @@ class OtherBridges:
         ports = {}
         if veths := set(self._addresses()):
             try:
-                ports = await self._reconciler.in_kernel_thread(self._kernel.names.other_ports, veths)
+                ports = await self._cluster.reconciler.in_kernel_thread(
+                    self._cluster.kernel.names.other_ports, veths
+                )
             except KernelError as error:
                 log.warning("queries on Docker's bridges are not redirected", error=error.what, seldom=True)
         addresses = self._addresses()
@@ -94,13 +92,13 @@ class OtherBridges:
 
     def _addresses(self) -> dict[str, tuple[bytes, ...]]:
         """Return the addresses of Docker endpoints by veth name, skipping internal and LAN networks."""
-        tables = self._tables
+        cluster = self._cluster
         return {
             attachment.host_if: endpoint.ips
-            for id_, attachment in tables.attachments.items()
+            for id_, attachment in cluster.attachments.items()
             if attachment.owner.startswith("docker/")
-            and (endpoint := tables.endpoints.get(id_)) is not None
-            and (network := tables.networks.get(endpoint.network)) is not None
+            and (endpoint := cluster.endpoints.get(id_)) is not None
+            and (network := cluster.networks.get(endpoint.network)) is not None
             and not network.internal
             and network.driver not in LAN_DRIVERS
         }

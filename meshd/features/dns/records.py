@@ -12,9 +12,7 @@ from meshd.core.state.store import Change
 from meshd.errors import BadRequest, NotFound
 from meshd.features.dns.zone import DOMAIN
 from meshd.model import ID_BYTES, DnsRecord, Item, Kind
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 NAME_MAX = 200
@@ -37,9 +35,7 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
     if new or cluster.may_miss_edits:
-        await cluster.writer.commit(
-            [_next(cluster, cluster.clock, item, DnsRecord(name=name, ip=ip), dead=False)]
-        )
+        await cluster.writer.commit([_next(cluster, item, DnsRecord(name=name, ip=ip), dead=False)])
     return name, new
 
 
@@ -55,11 +51,7 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
         for item in cluster.store.live(Kind.RECORD)
         if isinstance(item.body, DnsRecord) and item.body.name == name
     ]
-    meant = [
-        _next(cluster, cluster.clock, item, body, dead=True)
-        for item, body in of_name
-        if ip in (None, body.ip)
-    ]
+    meant = [_next(cluster, item, body, dead=True) for item, body in of_name if ip in (None, body.ip)]
     if not meant:
         what = f"the name {name} has no address {address}" if of_name else f"there is no static name {name}"
         raise NotFound(what, "meshctl dns ls lists them")
@@ -89,8 +81,8 @@ def _id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(tables: Tables, clock: Clock, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
-    version = edits.update(before, tables.me, clock.wall_ms())
+def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
+    version = edits.update(before, cluster.me, cluster.clock.wall_ms())
     return edits.with_ancestry(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
 
 

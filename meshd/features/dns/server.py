@@ -64,14 +64,14 @@ class Resolver:
         self._resolvers = HostResolvers()
         self._run_dir = Path(cluster.settings.host.run_dir)
         state_dir = cluster.settings.host.state_dir
-        self.directory = Directory(cluster, cluster.reconciler, static_names, self._resolvers, state_dir)
+        self.directory = Directory(cluster, static_names, self._resolvers, state_dir)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
         self.reply_rules = replyrules.route_set()
-        self.other_bridges = OtherBridges(cluster, cluster.reconciler, cluster.kernel, self.redirect)
+        self.other_bridges = OtherBridges(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
         # Finds the proxy in a Docker container. The Docker feature replaces this function.

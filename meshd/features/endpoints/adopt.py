@@ -30,11 +30,8 @@ from meshd.features.endpoints.takeover import take_over
 from meshd.features.networks import networks
 from meshd.features.networks.adopted import adopt_networks
 from meshd.model import Endpoint, EndpointId, Item, Kind, Network, Released, text_id
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger()
 
@@ -70,7 +67,7 @@ async def at_start(ctx: EndpointContext) -> None:
     ]
     if not strange and not any(_is_unknown_bridge(cluster, link) for link in links.values()):
         return
-    await _read(cluster, cluster.reconciler, cluster.kernel, cluster.clock, ctx.adoption, strange)
+    await _read(cluster, ctx.adoption, strange)
     try:
         await _adopt_ready(ctx, in_sync=False)
     finally:
@@ -84,31 +81,24 @@ def _is_unknown_bridge(tables: Tables, link: Link) -> bool:
     return network is not None and link.name == names.bridge(network) and network not in tables.claims
 
 
-async def _read(
-    tables: Tables,
-    reconciler: Reconciler,
-    kernel: Namespace,
-    clock: Clock,
-    adoption: Adoption,
-    strange: Sequence[str],
-) -> None:
+async def _read(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
     """Read the networks and running endpoints from the kernel.
 
     ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
     """
-    ask = reconciler.in_kernel_thread
-    dump = await ask(kernel.dump, tables.mark)
+    ask = cluster.reconciler.in_kernel_thread
+    dump = await ask(cluster.kernel.dump, cluster.mark)
     ours = dump.ours
-    ours.elements = await ask(kernel.held_elements)
-    far_ends = {name: await ask(kernel.far_end, name) for name in strange if name in ours.links}
-    running = recovered.running_endpoints(ours, tables.mark, far_ends, dump.devices)
+    ours.elements = await ask(cluster.kernel.held_elements)
+    far_ends = {name: await ask(cluster.kernel.far_end, name) for name in strange if name in ours.links}
+    running = recovered.running_endpoints(ours, cluster.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
     if adoption.may_be_old:
-        adoption.outdated = {item.id: item.version for _, item in _candidates(tables, adoption) if item.dead}
-    adoption.networks = recovered.networks(ours, tables.mark, tables.me, clock.wall_ms())
+        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster, adoption) if item.dead}
+    adoption.networks = recovered.networks(ours, cluster.mark, cluster.me, cluster.clock.wall_ms())
     tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
-    adoption.knew_others = recovered.had_peers(ours, (facts.vtep for facts in tables.hosts.values()))
+    adoption.knew_others = recovered.had_peers(ours, (facts.vtep for facts in cluster.hosts.values()))
 
 
 async def adopt(ctx: EndpointContext) -> None:
@@ -127,7 +117,7 @@ async def adopt(ctx: EndpointContext) -> None:
     for host in originals.former_identities(cluster):
         for id_ in [*cluster.endpoints.of(host)]:
             await originals.copy_original(cluster, id_)
-    report_outcome(cluster, cluster.alarms, ctx.adoption)
+    report_outcome(cluster, ctx.adoption)
 
 
 def adopt_no_more(cluster: Cluster, adoption: Adoption) -> None:
@@ -148,7 +138,7 @@ async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
         cluster, ctx.address_ctx.grant_requests, adoption.networks, alone=alone
     )
     adoption.networks = {}
-    await _drop_ended(cluster, cluster.reconciler, cluster.kernel, ctx.adoption)
+    await _drop_ended(cluster, ctx.adoption)
     due = []
     for each in [*adoption.waiting.values()]:
         network = cluster.networks.get(each.network)
@@ -164,7 +154,7 @@ async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
         for each in due:
             await take_over(cluster, ctx.adoption, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
-    report_outcome(cluster, cluster.alarms, ctx.adoption)
+    report_outcome(cluster, ctx.adoption)
 
 
 def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
@@ -180,18 +170,18 @@ def _has_ended(item: Item | None) -> bool:
     return item is not None and item.dead
 
 
-async def _drop_ended(tables: Tables, reconciler: Reconciler, kernel: Namespace, adoption: Adoption) -> None:
+async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
     """
-    ask, waiting = reconciler.in_kernel_thread, adoption.waiting
+    ask, waiting = cluster.reconciler.in_kernel_thread, adoption.waiting
     for each in [*waiting.values()]:
-        if not each.own and await ask(kernel.far_end, each.device) is None:
+        if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
             waiting.pop(each.device, None)
     used = {each.network for each in waiting.values() if not each.own}
     for each in [*waiting.values()]:
-        if each.network not in used and each.network not in tables.networks:
+        if each.network not in used and each.network not in cluster.networks:
             del waiting[each.device]
 
 

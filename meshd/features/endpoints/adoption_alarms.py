@@ -10,7 +10,7 @@ from meshd.features.endpoints.adoption import Adoption
 from meshd.features.networks import networks
 from meshd.model import Endpoint, Network, text_first, text_id
 from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 log = structlog.get_logger()
 
@@ -28,21 +28,21 @@ def report_waiting(alarms: Alarms) -> None:
     alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
 
 
-def report_outcome(tables: Tables, alarms: Alarms, adoption: Adoption) -> None:
+def report_outcome(cluster: Cluster, adoption: Adoption) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
-    if named := _list_unnamed(adoption, tables.networks):
+    if named := _list_unnamed(adoption, cluster.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
-    if named := _list_unnamed(adoption, tables.endpoints):
+    if named := _list_unnamed(adoption, cluster.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
-    alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
+    cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
     kept = KEPT(
         "containers run on networks or subnets that no host has a record of "
-        f"({text_first(sorted(tables.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
+        f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
         "start a host that knows these networks, or stop the containers and then recreate the networks",
     )
-    alarms.update(KEPT, kept if tables.kept else None)
+    cluster.alarms.update(KEPT, kept if cluster.kept else None)
 
 
 def _list_unnamed(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:

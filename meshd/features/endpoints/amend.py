@@ -15,21 +15,16 @@ from meshd.features.endpoints.records import next_version, own_item
 from meshd.features.networks import networks
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 
-async def attachment(
-    tables: Tables, writer: RecordWriter, locks: Locks, endpoint_id: EndpointId, **fields: object
-) -> None:
+async def attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
     """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
-    if (before := tables.attachments.get(endpoint_id)) is None or replace(before, **fields) == before:
+    if (before := cluster.attachments.get(endpoint_id)) is None or replace(before, **fields) == before:
         return
-    async with locks.endpoint_lock(endpoint_id):
-        item = tables.store.get(Kind.ATTACHMENT, endpoint_id)
+    async with cluster.locks.endpoint_lock(endpoint_id):
+        item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
         if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
-            await writer.commit([next_version(tables, writer, item, replace(item.body, **fields))])
+            await cluster.writer.commit([next_version(cluster, item, replace(item.body, **fields))])
 
 
 async def publish_ports(
@@ -46,7 +41,7 @@ async def publish_ports(
     await _amend(cluster, endpoint_id, published=())
     if published and endpoint is not None:
         network = networks.by_id(cluster, endpoint.network)
-        with publish.reserved(cluster, cluster.locks, served, published, endpoint_id):
+        with publish.reserved(cluster, served, published, endpoint_id):
             await publish.check(cluster, network, published)
             await _amend(cluster, endpoint_id, published=texts)
     await cluster.reconciler.settled()
@@ -76,9 +71,7 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
             if texts != item.body.published:
                 changed.append((item, replace(item.body, published=texts)))
         if changed:
-            await cluster.writer.commit(
-                [next_version(cluster, cluster.writer, item, body) for item, body in changed]
-            )
+            await cluster.writer.commit([next_version(cluster, item, body) for item, body in changed])
     await cluster.reconciler.settled()
 
 
@@ -92,7 +85,7 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
         if (changed := change(item.body)) != item.body:
-            await cluster.writer.commit([next_version(cluster, cluster.writer, item, changed)])
+            await cluster.writer.commit([next_version(cluster, item, changed)])
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:

@@ -37,14 +37,9 @@ from meshd.features.endpoints.request import Attached, CheckedRequest
 from meshd.features.networks import encryption, networks, twins
 from meshd.features.networks.removal import keep_if_in_use
 from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 from meshd.system.kernel.devices.links import PeerSpec
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.attach")
 
@@ -76,8 +71,8 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
                     else found
                 )
         facts = networks.facts(network)
-        networks.check_takes_endpoints(cluster, cluster.alarms, facts)
-        await firstsync.wait(cluster, cluster.node, cluster.gossip, cluster.clock, network)
+        networks.check_takes_endpoints(cluster, facts)
+        await firstsync.wait(cluster, network)
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
         if wanted.allow and facts.driver not in allowed.DRIVERS:
@@ -106,22 +101,22 @@ async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
         reserved = await _reserve(ctx, network, wanted, until_recorded)
-        new, where = _build_records(cluster, cluster.clock, network, wanted, reserved), reserved.where
+        new, where = _build_records(cluster, network, wanted, reserved), reserved.where
         try:
             await hostaccess.keep(ctx, network)
             async with cluster.locks.endpoint_lock(new.id):
                 if item_of(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
-                    await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
+                    await delete_link(cluster, new.attachment.host_if)
                 if where is None:
                     await _program(cluster, new, wanted.request.netns.pid)
                 else:
-                    await lan.create(cluster, new, where, partial(_records, cluster, cluster.writer, new))
+                    await lan.create(cluster, new, where, partial(_records, cluster, new))
         except BaseException:
             if new.id not in cluster.endpoints:
                 cluster.usage.unreserve(new.id)
             raise
-        kept = await keep_if_in_use(cluster, cluster.writer, cluster.node, network)
+        kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
         # Writing the endpoint's records causes further kernel changes in two cases: if the network was
         # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
@@ -140,16 +135,14 @@ async def _reserve(
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     cluster = ctx.cluster
     facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
-    id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster, cluster.entropy)
+    id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
-    until_recorded.enter_context(
-        publish.reserved(cluster, cluster.locks, ctx.address_ctx.served, wanted.published, id_)
-    )
+    until_recorded.enter_context(publish.reserved(cluster, ctx.address_ctx.served, wanted.published, id_))
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
     ips, mac, where = layout.parse_requested(wanted.request.ips), wanted.mac, None
     if mac is not None:
-        _check_mac(cluster, cluster.locks, network, mac)
+        _check_mac(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
     to = Recipient(ctx.address_ctx, network, layout, id_)
@@ -172,17 +165,17 @@ async def _reserve(
     return _Reserved(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
 
 
-def _check_mac(tables: Tables, locks: Locks, network: Item, mac: bytes) -> None:
+def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
     """Raise Conflict if the MAC is already in use on the network."""
     what = f"mac: {text_mac(mac)} is"
     if mac == names.gateway_mac(network.id):
         raise Conflict(f"{what} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
-    for id_ in tables.endpoints.on(network.id):
-        other = tables.endpoints[id_]
+    for id_ in cluster.endpoints.on(network.id):
+        other = cluster.endpoints[id_]
         if other.mac == mac:
-            whose = f"used by endpoint {other.name} on {tables.host_name(other.host)}"
+            whose = f"used by endpoint {other.name} on {cluster.host_name(other.host)}"
             raise InUse(f"{what} {whose}", OTHER_MAC, [id_])
-    if (attaching := locks.macs.get((network.id, mac))) is not None:
+    if (attaching := cluster.locks.macs.get((network.id, mac))) is not None:
         raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
@@ -207,13 +200,11 @@ def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointI
     return last.id
 
 
-def _build_records(
-    tables: Tables, clock: Clock, network: Item, wanted: CheckedRequest, reserved: _Reserved
-) -> Attached:
+def _build_records(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _Reserved) -> Attached:
     request, id_, where = wanted.request, reserved.id, reserved.where
     endpoint = Endpoint(
         network=network.id,
-        host=tables.me,
+        host=cluster.me,
         name=request.name or f"ep-{text_id(id_)[: names.NAME_HEX]}",
         index=reserved.allocation.index,
         ips=reserved.allocation.ips,
@@ -221,14 +212,14 @@ def _build_records(
         ifname=request.ifname,
         aliases=tuple(dict.fromkeys(request.aliases)),
         published=tuple(map(str, wanted.published)),
-        created_ms=clock.wall_ms(),
+        created_ms=cluster.clock.wall_ms(),
         apart=reserved.allocation.apart,
         labels=wanted.labels,
         labels_pending=wanted.labels_pending,
         pod_uid=wanted.pod_uid,
     )
     attachment = Attachment(
-        boot_id=tables.boot_id,
+        boot_id=cluster.boot_id,
         netns_cookie=request.netns.cookie,
         netns_path=request.netns.path,
         ifname=request.ifname,
@@ -270,10 +261,10 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
                     if pid and device_of(op) == attachment.host_if:
                         raise _veth_peer_error(new, peer, error)
                     raise await with_explanation(cluster, new.network, op, error)
-                await cluster.writer.commit(_records(cluster, cluster.writer, new))
+                await cluster.writer.commit(_records(cluster, new))
                 return
         except _NameTaken:
-            if tried or not await clear_strays(cluster, cluster.reconciler, cluster.kernel, pid, peer.peer):
+            if tried or not await clear_strays(cluster, pid, peer.peer):
                 raise
 
 
@@ -294,19 +285,17 @@ def _veth_peer_error(new: Attached, peer: PeerSpec, error: KernelError) -> Meshd
     return error
 
 
-async def clear_strays(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, pid: int, ifname: str
-) -> bool:
+async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
     """Delete the interface ``ifname`` in the namespace of ``pid`` if a crash during an attach left it there.
 
     Returns whether anything was deleted. The caller retries its attach at once, whereas the reconciler of a
     host without peers would delete the leftover only after a minute. Raises KernelError.
     """
-    ends = await reconciler.in_kernel_thread(kernel.ends_at, pid, ifname, tables.mark)
-    strays = [name for name in ends if not tables.attachments.has_device(name)]
+    ends = await cluster.reconciler.in_kernel_thread(cluster.kernel.ends_at, pid, ifname, cluster.mark)
+    strays = [name for name in ends if not cluster.attachments.has_device(name)]
     for name in strays:
         log.info("deleted a link left by an interrupted attach", link=name)
-        await delete_link(reconciler, kernel, name)
+        await delete_link(cluster, name)
     return bool(strays)
 
 
@@ -319,21 +308,21 @@ async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses,
     for op, error in failures_of(cluster.reconciler, new.network, new.attachment):
         with trio.CancelScope(shield=True):
             await release(cluster, former_addresses, [new.id])
-            await delete_link(cluster.reconciler, cluster.kernel, new.attachment.host_if)
+            await delete_link(cluster, new.attachment.host_if)
             raise await with_explanation(cluster, new.network, op, error)
 
 
-def _records(tables: Tables, writer: RecordWriter, new: Attached) -> list[Item]:
+def _records(cluster: Cluster, new: Attached) -> list[Item]:
     """Build the records of a new endpoint.
 
     Raises Conflict if, since the attach began, the network was removed or another host attached an endpoint
     with the same address.
     """
-    network = tables.store.get(new.network.kind, new.network.id)
+    network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
-    if (there := item_of(tables, new.id)) is not None and not there.dead:
-        where = tables.host_name(tables.endpoints[new.id].host)
+    if (there := item_of(cluster, new.id)) is not None and not there.dead:
+        where = cluster.host_name(cluster.endpoints[new.id].host)
         raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
-    endpoint = first_item(tables, writer, new.id, new.endpoint, local=networks.is_local(new.network))
+    endpoint = first_item(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
     return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

@@ -26,7 +26,6 @@ from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key,
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.agent.tasks import Tasks
-from meshd.system.agent.writer import RecordWriter
 
 log = structlog.get_logger("meshd.detach")
 
@@ -108,7 +107,7 @@ async def _release_and_delete(
         await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
             # In case the reconciler has not deleted it.
-            await delete_link(cluster.reconciler, cluster.kernel, attachment.host_if)
+            await delete_link(cluster, attachment.host_if)
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
@@ -167,21 +166,21 @@ async def release(
     ended = [item for endpoint_id in endpoint_ids if (item := own_item(cluster, endpoint_id)) is not None]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
-        tombstones = [_tombstone(cluster, cluster.writer, item) for item in ended]
+        tombstones = [_tombstone(cluster, item) for item in ended]
         formers, replaced = former_addresses.remember(endpoint_ids, cluster.clock.wall_ms(), cluster.boot_id)
         await cluster.writer.commit(
             [*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)]
         )
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
-        await cluster.writer.commit([_tombstone(cluster, cluster.writer, item) for item in again])
+        await cluster.writer.commit([_tombstone(cluster, item) for item in again])
     return bool(ended)
 
 
-def _tombstone(tables: Tables, writer: RecordWriter, item: Item) -> Item:
+def _tombstone(cluster: Cluster, item: Item) -> Item:
     if not isinstance(item.body, Endpoint):
         raise TypeError("not a live endpoint item")
-    return next_version(tables, writer, item, Released(item.body.network, reuse_index(item.body)), dead=True)
+    return next_version(cluster, item, Released(item.body.network, reuse_index(item.body)), dead=True)
 
 
 def _old_local_tombstones(tables: Tables) -> list[Key]:

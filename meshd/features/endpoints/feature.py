@@ -53,9 +53,7 @@ class EndpointsFeature(Feature):
         self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
         self.propagation = Propagation(cluster)
         self.voided = Voided(cluster)
-        self.stale_flows = staleflows.StaleFlows(
-            cluster, cluster.reconciler, cluster.kernel, cluster.tasks, address_ctx.served
-        )
+        self.stale_flows = staleflows.StaleFlows(cluster, address_ctx.served)
         self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
 
     def hooks(self) -> Iterator[Hooks]:
@@ -81,9 +79,7 @@ class EndpointsFeature(Feature):
             cluster.alarms.update(PARENT_GONE, await orphans.check())
 
         async def check_sockets() -> None:
-            cluster.alarms.update(
-                SHADOWED, await shadowed_sockets_alarm(cluster, cluster.reconciler, cluster.kernel)
-            )
+            cluster.alarms.update(SHADOWED, await shadowed_sockets_alarm(cluster))
 
         async def recover() -> None:
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
@@ -122,10 +118,7 @@ class EndpointsFeature(Feature):
                 ),
                 Job(recover, needs_sync=True),
                 Job(cluster.writer.collect_tombstones),
-                Job(
-                    NeighbourWatch(cluster, cluster.reconciler, cluster.kernel, cluster.alarms).check,
-                    every_s=UNDERLAY_CHECK_S,
-                ),
+                Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
                 Job(check_sockets, every_s=UNDERLAY_CHECK_S),
                 Job(partial(hostaccess.keep_all, self.ctx)),
             ],
@@ -139,7 +132,7 @@ async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
     left, this releases this host's --host-access endpoint, except on a Kubernetes network.
     """
     cluster = ctx.cluster
-    await on_endpoint_gone(cluster, cluster.writer, cluster.node, network)
+    await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:
         cluster.tasks.background(hostaccess.keep, ctx, item)

@@ -12,16 +12,14 @@ from meshd.core.swim.members import State
 from meshd.errors import Unavailable
 from meshd.features.networks import networks, peer_waits
 from meshd.model import Item
-from meshd.system.agent.clock import Clock
-from meshd.system.agent.gossip import Gossip
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 FIRST_SYNC_S = 20.0  # less than the 30 s for which Docker waits for a driver
 AFTER_REBOOT_S = 10.0
 STEP_S = 0.02
 
 
-async def wait(tables: Tables, node: Node, gossip: Gossip, clock: Clock, network: Item) -> None:
+async def wait(cluster: Cluster, network: Item) -> None:
     """Wait until this host may attach an endpoint to ``network``.
 
     Raises Unavailable if this host is new and cannot get the cluster's records. A rebooted host waits
@@ -29,10 +27,10 @@ async def wait(tables: Tables, node: Node, gossip: Gossip, clock: Clock, network
     """
     if networks.is_local(network):
         return
-    if not node.freshness.incomplete:
-        await _after_reboot(node, gossip, clock)
-    elif networks.facts(network).creator != tables.me:
-        await _first_sync(node, networks.facts(network).name)
+    if not cluster.node.freshness.incomplete:
+        await _after_reboot(cluster)
+    elif networks.facts(network).creator != cluster.me:
+        await _first_sync(cluster.node, networks.facts(network).name)
 
 
 async def _first_sync(node: Node, network: str) -> None:
@@ -48,9 +46,9 @@ async def _first_sync(node: Node, network: str) -> None:
         )
 
 
-async def _after_reboot(node: Node, gossip: Gossip, clock: Clock) -> None:
+async def _after_reboot(cluster: Cluster) -> None:
     with trio.move_on_after(AFTER_REBOOT_S):
-        while node.agreed_at == -math.inf:
-            awaited = await peer_waits.awaited_for_freshness(node, gossip, clock)
-            if node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
+        while cluster.node.agreed_at == -math.inf:
+            awaited = await peer_waits.awaited_for_freshness(cluster)
+            if cluster.node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
                 return

@@ -32,9 +32,7 @@ from meshd.features.endpoints.records import first_item, fresh_endpoint_id, item
 from meshd.features.networks import encryption, networks
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
 
@@ -48,7 +46,7 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
     if not networks.facts(network).host_access:
         return
     async with cluster.locks.host_access_lock(network.id):
-        mine, others = _local_endpoint(cluster, cluster.locks, network.id)
+        mine, others = _local_endpoint(cluster, network.id)
         permanent = _is_permanent(cluster, network.id)
         if mine is None and not cluster.alarms.allocation_stopped:
             if others:
@@ -62,7 +60,7 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
                 await cluster.reconciler.settled()
                 await lan.delete_unused_vlans(cluster, ctx.adoption)
         elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
-            await _rename(cluster, cluster.writer, network, mine)
+            await _rename(cluster, network, mine)
 
 
 async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
@@ -73,7 +71,7 @@ async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
         return
     async with cluster.locks.host_access_lock(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
-        mine, others = _local_endpoint(cluster, cluster.locks, network_id)
+        mine, others = _local_endpoint(cluster, network_id)
         if item is not None and item.dead and mine is not None and not others:
             await release(cluster, ctx.former_addresses, [mine])
 
@@ -96,17 +94,17 @@ async def keep_all(ctx: EndpointContext) -> None:
         raise refused[0]
 
 
-async def resume_after_boot(tables: Tables, writer: RecordWriter) -> None:
+async def resume_after_boot(cluster: Cluster) -> None:
     """Carry this host's endpoints on Kubernetes networks over from an earlier boot. Call once at start.
 
     The reconciler then creates their devices again. Raises Unavailable on a disk error.
     """
-    for id_ in [*tables.attachments.host_access()]:
-        endpoint, attachment = tables.endpoints.get(id_), tables.attachments[id_]
-        if endpoint and attachment.boot_id != tables.boot_id and _is_permanent(tables, endpoint.network):
-            endpoint = msgspec.structs.replace(endpoint, name=own_name(tables))
+    for id_ in [*cluster.attachments.host_access()]:
+        endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
+        if endpoint and attachment.boot_id != cluster.boot_id and _is_permanent(cluster, endpoint.network):
+            endpoint = msgspec.structs.replace(endpoint, name=own_name(cluster))
             await _rewrite(
-                tables, writer, id_, endpoint, msgspec.structs.replace(attachment, boot_id=tables.boot_id)
+                cluster, id_, endpoint, msgspec.structs.replace(attachment, boot_id=cluster.boot_id)
             )
 
 
@@ -134,35 +132,33 @@ def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId)
     )
 
 
-async def _rename(tables: Tables, writer: RecordWriter, network: Item, id_: EndpointId) -> None:
+async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
     """Write the current name of the --host-access device to records that an earlier version created.
 
     The reconciler then renames the device.
     """
     name = _device(network)
-    endpoint = msgspec.structs.replace(tables.endpoints[id_], ifname=name)
-    attachment = msgspec.structs.replace(tables.attachments[id_], ifname=name, peer_if=name)
-    await _rewrite(tables, writer, id_, endpoint, attachment)
+    endpoint = msgspec.structs.replace(cluster.endpoints[id_], ifname=name)
+    attachment = msgspec.structs.replace(cluster.attachments[id_], ifname=name, peer_if=name)
+    await _rewrite(cluster, id_, endpoint, attachment)
 
 
-async def _rewrite(
-    tables: Tables, writer: RecordWriter, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
-) -> None:
-    records = (item_of(tables, id_), endpoint), (tables.store.get(Kind.ATTACHMENT, id_), attachment)
-    await writer.commit(
-        [next_version(tables, writer, item, body) for item, body in records if item and item.body != body]
+async def _rewrite(cluster: Cluster, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> None:
+    records = (item_of(cluster, id_), endpoint), (cluster.store.get(Kind.ATTACHMENT, id_), attachment)
+    await cluster.writer.commit(
+        [next_version(cluster, item, body) for item, body in records if item and item.body != body]
     )
 
 
-def _local_endpoint(tables: Tables, locks: Locks, network_id: bytes) -> tuple[EndpointId | None, bool]:
+def _local_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
     """Return this host's --host-access endpoint on a network, or None, and a flag.
 
     The flag is true if another local endpoint of the network exists or is being attached.
     """
-    here = tables.endpoints.at(network_id, tables.me)
-    mine = next(iter(here & tables.attachments.host_access()), None)
-    others = any(id_ != mine and id_ in tables.attachments for id_ in here)
-    return mine, others or locks.is_attaching(network_id)
+    here = cluster.endpoints.at(network_id, cluster.me)
+    mine = next(iter(here & cluster.attachments.host_access()), None)
+    others = any(id_ != mine and id_ in cluster.attachments for id_ in here)
+    return mine, others or cluster.locks.is_attaching(network_id)
 
 
 def own_name(tables: Tables) -> str:
@@ -177,9 +173,7 @@ def _device(network: Item) -> str:
 
 async def _create(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
-    to = Recipient(
-        ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster, ctx.cluster.entropy)
-    )
+    to = Recipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
     if networks.facts(network).driver not in LAN_DRIVERS:
         await _write(to, await per_family.allocate(to))
         return
@@ -198,7 +192,7 @@ async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = No
     if parent is not None:
         endpoint = inherited.with_parent_values(endpoint, networks.facts(network), parent)
         attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
-    item = first_item(cluster, cluster.writer, id_, endpoint, local=False)
+    item = first_item(cluster, id_, endpoint, local=False)
     try:
         await cluster.writer.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
     except BaseException:

@@ -12,7 +12,6 @@ from meshd.features.networks import networks, vxlans
 from meshd.model import Attachment, Item
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.endpoints")
 
@@ -52,18 +51,16 @@ def device_of(op: ops.Op) -> str | None:
 async def with_explanation(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
-        return await vxlans.explain(
-            cluster, cluster.settings, cluster.reconciler, cluster.kernel, networks.facts(network), error
-        )
+        return await vxlans.explain(cluster, networks.facts(network), error)
     # EACCES means that IPv6 is disabled on the device (Linux: net/ipv6/addrconf.c, addrconf_add_dev).
     if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:
         return KernelError(error.what, IPV6_OFF_HINT, errno=error.errno)
     return error
 
 
-async def delete_link(reconciler: Reconciler, kernel: Namespace, name: str) -> None:
+async def delete_link(cluster: Cluster, name: str) -> None:
     """Delete a link. If that fails, log it and leave the stale link for the reconciler to retry."""
     try:
-        await reconciler.in_kernel_thread(kernel.delete_link, name)
+        await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, name)
     except MeshdError as error:
         log.warning("could not delete link, will retry", link=name, error=error.what, seldom=True)

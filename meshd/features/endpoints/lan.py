@@ -38,11 +38,8 @@ from meshd.features.endpoints.request import Attached
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, EndpointId, Item, Network, NetworkId, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.devices.lan import ContainerDevice
-from meshd.system.kernel.namespace import Namespace
 
 log = structlog.get_logger("meshd.lan")
 
@@ -82,10 +79,10 @@ async def choose_parent(
         what = f"mac: endpoints of {with_article(facts.driver)} network in mode {mode_of(facts)}"
         raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
     async with cluster.locks.parent_lock:
-        parent = await _parent(cluster, cluster.reconciler, cluster.kernel, network)
+        parent = await _parent(cluster, network)
         cluster.locks.parents[parent.name] += 1
     try:
-        await _check_mode(cluster.reconciler, cluster.kernel, facts, parent)
+        await _check_mode(cluster, facts, parent)
         async with _link_local(cluster, parent, facts) as ready:
             warnings = [*parents.warnings(ready, facts)]
             for line in warnings:
@@ -102,20 +99,20 @@ async def choose_parent(
     cluster.locks.parents[parent.name] -= 1
 
 
-async def _parent(tables: Tables, reconciler: Reconciler, kernel: Namespace, network: Item) -> Parent:
+async def _parent(cluster: Cluster, network: Item) -> Parent:
     """Read and check the parent interface, first creating it if it is a missing VLAN sub-interface."""
     facts = networks.facts(network)
-    parent = await _read(reconciler, kernel, parent_of(facts))
+    parent = await _read(cluster, parent_of(facts))
     vlan = vlan_of(parent.name) if parent.missing else None
     if vlan is not None:
-        carrier = await _read(reconciler, kernel, vlan[0])
+        carrier = await _read(cluster, vlan[0])
         parents.check_carrier(carrier, facts.name, parent.name)
-        await _create_vlan(tables, reconciler, kernel, network.id, parent.name, carrier, vlan[1])
+        await _create_vlan(cluster, network.id, parent.name, carrier, vlan[1])
     try:
         if vlan is not None:
-            parent = await _read(reconciler, kernel, parent.name)
-        lost = reconciler.orphans().keys()
-        using = await _network_ids_on_parent(tables, reconciler, kernel, parent.name, but=lost)
+            parent = await _read(cluster, parent.name)
+        lost = cluster.reconciler.orphans().keys()
+        using = await _network_ids_on_parent(cluster, parent.name, but=lost)
         others = [
             OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
         ]
@@ -123,34 +120,26 @@ async def _parent(tables: Tables, reconciler: Reconciler, kernel: Namespace, net
             parents.check(ParentRequest(facts, parent, others, network.id in using))
         # Name the parent's endpoints, so that those of dead containers get released.
         except Conflict as error:
-            there = tables.attachments.on_parent(parent.name) - lost
+            there = cluster.attachments.on_parent(parent.name) - lost
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
         if vlan is not None:
             with trio.CancelScope(shield=True):
-                await delete_link(reconciler, kernel, parent.name)
+                await delete_link(cluster, parent.name)
         raise
     return parent
 
 
-async def _create_vlan(
-    tables: Tables,
-    reconciler: Reconciler,
-    kernel: Namespace,
-    network: NetworkId,
-    name: str,
-    carrier: Parent,
-    number: int,
-) -> None:
-    make, alias = kernel.lan.make_vlan, names.alias(tables.mark, network)
-    await reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
+async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
+    make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
+    await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 
 
-async def _check_mode(reconciler: Reconciler, kernel: Namespace, facts: Network, parent: Parent) -> None:
+async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
     """Raise Conflict if a new ipvlan could change the mode of the parent's existing ipvlans."""
 
     async def conflict() -> tuple[str, str] | None:
-        found = await reconciler.in_kernel_thread(kernel.lan.ipvlan_on, parent.index)
+        found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.ipvlan_on, parent.index)
         return parents.mode_conflict(parent.name, mode_of(facts), found)
 
     if facts.driver == "ipvlan" and (refusal := await _wait_until_gone(conflict)):
@@ -176,12 +165,12 @@ async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> Async
     them. They get a temporary link-local address until the ``with`` block ends.
     """
     if not has_ipv6(facts) or not _is_own_vlan(cluster, parent):
-        yield await _wait_until_solicitable(cluster.reconciler, cluster.kernel, parent, facts)
+        yield await _wait_until_solicitable(cluster, parent, facts)
         return
     kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
     try:
         await kernel(cluster.kernel.lan.add_link_local, parent.index, ip)
-        seen = await _read(cluster.reconciler, cluster.kernel, parent.name)
+        seen = await _read(cluster, parent.name)
         yield parent if seen.missing else seen
     finally:
         with trio.CancelScope(shield=True):
@@ -192,9 +181,7 @@ def _is_own_vlan(tables: Tables, device: Parent) -> bool:
     return device.kind == "vlan" and names.alias_network(device.alias, tables.mark) is not None
 
 
-async def _wait_until_solicitable(
-    reconciler: Reconciler, kernel: Namespace, parent: Parent, facts: Network
-) -> Parent:
+async def _wait_until_solicitable(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
     """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
 
     A NIC that has just come up cannot send neighbour solicitations yet.
@@ -202,41 +189,35 @@ async def _wait_until_solicitable(
     with trio.move_on_after(SOLICITS_WAIT_S):
         while parent.solicits == "soon" and has_ipv6(facts):
             await trio.sleep(PROBE_POLL_S)
-            seen = await _read(reconciler, kernel, parent.name)
+            seen = await _read(cluster, parent.name)
             if seen.missing:
                 break
             parent = seen
     return parent
 
 
-async def _read(reconciler: Reconciler, kernel: Namespace, name: str | None) -> Parent:
-    return await reconciler.in_kernel_thread(kernel.lan.parent, name)
+async def _read(cluster: Cluster, name: str | None) -> Parent:
+    return await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
 
 
 async def networks_on_parent(cluster: Cluster, parent: str) -> list[str]:
     """Return the names of the networks that have local endpoints on a parent. Raises KernelError."""
-    return sorted(
-        network.name
-        for network in (
-            await _network_ids_on_parent(cluster, cluster.reconciler, cluster.kernel, parent)
-        ).values()
-    )
+    return sorted(network.name for network in (await _network_ids_on_parent(cluster, parent)).values())
 
 
 async def _network_ids_on_parent(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, parent: str, but: Set[EndpointId] = frozenset()
+    cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset()
 ) -> dict[bytes, Network]:
     """Return the networks that have local endpoints on a parent interface, ignoring those in ``but``."""
-    noted, unnoted = tables.attachments.on_parent(parent), tables.attachments.on_parent("")
+    noted, unnoted = cluster.attachments.on_parent(parent), cluster.attachments.on_parent("")
     found: dict[bytes, Network] = {}
-    for network_id in tables.endpoints.networks_of(tables.me):
-        other = tables.networks.get(network_id)
+    for network_id in cluster.endpoints.networks_of(cluster.me):
+        other = cluster.networks.get(network_id)
         if other is None or other.driver not in LAN_DRIVERS:
             continue
-        here = tables.endpoints.at(network_id, tables.me)
+        here = cluster.endpoints.at(network_id, cluster.me)
         if _share_endpoint(here, noted, but) or (
-            _share_endpoint(here, unnoted, but)
-            and await _named_or_default(reconciler, kernel, other) == parent
+            _share_endpoint(here, unnoted, but) and await _named_or_default(cluster, other) == parent
         ):
             found[network_id] = other
     return found
@@ -316,13 +297,13 @@ def _share_endpoint(here: Set[EndpointId], there: Set[EndpointId], but: Set[Endp
     return bool((here & there) - but) if but else not here.isdisjoint(there)
 
 
-async def _named_or_default(reconciler: Reconciler, kernel: Namespace, network: Network) -> str:
+async def _named_or_default(cluster: Cluster, network: Network) -> str:
     """Return the name of a network's configured parent interface, or else of this host's default parent.
 
     This is needed for attachments from earlier versions, which did not record the parent.
     """
     try:
-        return parent_of(network) or (await _read(reconciler, kernel, None)).name
+        return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:
         return ""
 
@@ -347,37 +328,37 @@ async def create(
     with cluster.reconciler.protecting(host_if):
         async with cluster.locks.parent_lock:
             # Check the mode again: another ipvlan may have appeared while the address was being allocated.
-            await _check_mode(cluster.reconciler, cluster.kernel, facts, where.parent)
+            await _check_mode(cluster, facts, where.parent)
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
         try:
             await cluster.writer.commit(records())
         except BaseException:
             with trio.CancelScope(shield=True):
-                await delete_link(cluster.reconciler, cluster.kernel, host_if)
+                await delete_link(cluster, host_if)
             raise
         finally:
             cluster.reconciler.changed(endpoint.network.id, endpoint.id)
 
 
-async def restore_vlans(tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks) -> None:
+async def restore_vlans(cluster: Cluster) -> None:
     """Recreate the VLAN sub-interfaces that local endpoints use, once the NIC beneath them is back.
 
     Call periodically.
     """
-    for network_id in tables.endpoints.networks_of(tables.me):
-        facts = tables.networks.get(network_id)
+    for network_id in cluster.endpoints.networks_of(cluster.me):
+        facts = cluster.networks.get(network_id)
         parent = parent_of(facts) if facts is not None and facts.driver in LAN_DRIVERS else None
         vlan = vlan_of(parent) if parent is not None else None
-        if parent is None or vlan is None or not tables.endpoints.at(network_id, tables.me):
+        if parent is None or vlan is None or not cluster.endpoints.at(network_id, cluster.me):
             continue
-        async with locks.parent_lock:
+        async with cluster.locks.parent_lock:
             try:
-                if not (await _read(reconciler, kernel, parent)).missing:
+                if not (await _read(cluster, parent)).missing:
                     continue
-                carrier = await _read(reconciler, kernel, vlan[0])
+                carrier = await _read(cluster, vlan[0])
                 if carrier.missing or not carrier.up:
                     continue
-                await _create_vlan(tables, reconciler, kernel, network_id, parent, carrier, vlan[1])
+                await _create_vlan(cluster, network_id, parent, carrier, vlan[1])
                 log.info("VLAN sub-interface recreated", link=parent)
             except MeshdError as error:
                 log.warning(
@@ -403,9 +384,9 @@ async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
                 wanted = cluster.locks.parents[name] or adoption.waits_on(name)
-                if wanted or await _network_ids_on_parent(cluster, cluster.reconciler, cluster.kernel, name):
+                if wanted or await _network_ids_on_parent(cluster, name):
                     continue
-                device = await _read(cluster.reconciler, cluster.kernel, name)
+                device = await _read(cluster, name)
                 addresses = map(ipaddress.ip_interface, device.addresses)
                 addressed = any(each.version == 4 or not each.is_link_local for each in addresses)
                 if device.missing or device.master or addressed:
@@ -414,6 +395,6 @@ async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
                 if upper := await _wait_until_gone(partial(kernel, dependent, device.index)):
                     log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
                 else:
-                    await delete_link(cluster.reconciler, cluster.kernel, name)
+                    await delete_link(cluster, name)
         except MeshdError as error:
             log.warning("could not check VLAN sub-interfaces", error=error.what, seldom=True)

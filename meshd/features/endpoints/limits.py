@@ -13,11 +13,9 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import Unavailable
 from meshd.model import NetworkId
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.host.neighlimits import NeighLimit
-from meshd.system.kernel.namespace import Namespace
 
 BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and port 0 is not used
 NEIGHBOURS = AlarmKind("neighbours", check="neighbour tables")
@@ -83,23 +81,20 @@ def neighbour_alarm(
 class NeighbourWatch:
     """Compares the kernel's neighbour table limits with the number of entries that this host needs."""
 
-    def __init__(self, tables: Tables, reconciler: Reconciler, kernel: Namespace, alarms: Alarms) -> None:
-        self._tables = tables
-        self._reconciler = reconciler
-        self._kernel = kernel
-        self._alarms = alarms
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
         # The kernel's limits and overflow counters at the first check, or when a limit was last raised.
         self._before: dict[int, NeighLimit] = {}
         self._limits: dict[int, NeighLimit] = {}  # the kernel's limits at the previous check
 
     async def check(self) -> None:
         """Raise or clear the alarm about too small neighbour tables. Call periodically."""
-        limits = await self._reconciler.in_kernel_thread(self._kernel.neighbour_limits)
+        limits = await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.neighbour_limits)
         for family, limit in limits.items():
             # Overflows from before the operator raised the limit say nothing about the new limit.
             if family not in self._before or limit.maximum > self._limits[family].maximum:
                 self._before[family] = limit
         self._limits |= limits
-        self._alarms.update(
-            NEIGHBOURS, neighbour_alarm(neighbours_needed(self._tables), limits, self._before)
+        self._cluster.alarms.update(
+            NEIGHBOURS, neighbour_alarm(neighbours_needed(self._cluster), limits, self._before)
         )

@@ -38,7 +38,7 @@ class Orphans:
         Raises Unavailable on a disk error.
         """
         cluster = self._cluster
-        await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+        await lan.restore_vlans(cluster)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
         ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
         await release_vanished(self._ctx, ended)

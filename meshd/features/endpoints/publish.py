@@ -33,7 +33,6 @@ from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.firewall.nft import ForeignPort
 from meshd.system.kernel.host.sockets import Listener
@@ -242,19 +241,19 @@ def _occupies(listener: Listener | ForeignPort, one: Publication) -> bool:
 
 @contextmanager
 def reserved(
-    tables: Tables, locks: Locks, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
+    cluster: Cluster, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
 ) -> Iterator[None]:
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
-    coming = locks.publishing
+    coming = cluster.locks.publishing
     for one in wanted:
         for service, ports in served.clashing(one):
             port, name = f"{ports.clash(one)}/{ports.protocol}", served.services[service].name
             where = "all hosts" if ports.where is None else ports.called()
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
-        for id_, other in tables.published.clashing(one):
+        for id_, other in cluster.published.clashing(one):
             raise InUse(
-                _port_taken_text(one, other, f"endpoint {tables.endpoints[id_].name}"), OTHER_PORT, [id_]
+                _port_taken_text(one, other, f"endpoint {cluster.endpoints[id_].name}"), OTHER_PORT, [id_]
             )
         for id_, other in coming.clashing(one):
             raise InUse(_port_taken_text(one, other, "an endpoint that is being attached"), OTHER_PORT, [id_])

@@ -81,10 +81,7 @@ async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) ->
             changes.append((item, endpoint))
         found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
         await lan.create(
-            cluster,
-            found,
-            where,
-            lambda: [next_version(cluster, cluster.writer, *change) for change in changes],
+            cluster, found, where, lambda: [next_version(cluster, *change) for change in changes]
         )
     await cluster.reconciler.settled()
     cluster.events.publish("endpoint-up", **endpoint_fields(cluster, id_, endpoint))

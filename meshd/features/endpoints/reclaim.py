@@ -16,10 +16,9 @@ from meshd.errors import InUse
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import release_vanished
 from meshd.model import HOST_NETNS, EndpointId
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.locks import Locks
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.namespace import Namespace
 
 T = TypeVar("T")
 
@@ -37,9 +36,7 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
                 continue
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
-            ended = await with_dead_container(
-                cluster, cluster.reconciler, cluster.kernel, cluster.locks, holders
-            )
+            ended = await with_dead_container(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
                     error.hint += _forget_hint(cluster, holders)
@@ -59,21 +56,19 @@ def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     return ""
 
 
-async def with_dead_container(
-    tables: Tables, reconciler: Reconciler, kernel: Namespace, locks: Locks, holders: Iterable[EndpointId]
-) -> set[EndpointId]:
+async def with_dead_container(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:
     """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
     there = {
         id_: attachment
         for id_ in holders
-        if (attachment := tables.attachments.get(id_)) is not None and attachment.netns_cookie != HOST_NETNS
+        if (attachment := cluster.attachments.get(id_)) is not None and attachment.netns_cookie != HOST_NETNS
     }
     if not there:
         return set()
-    ask = reconciler.in_kernel_thread
-    ended = await ask(kernel.ended, {each.host_if: each.parent_index for each in there.values()})
-    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_abandoned(locks, id_)}
-    here = await ask(kernel.links_exist, [*waiting]) if waiting else ()
+    ask = cluster.reconciler.in_kernel_thread
+    ended = await ask(cluster.kernel.ended, {each.host_if: each.parent_index for each in there.values()})
+    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_abandoned(cluster.locks, id_)}
+    here = await ask(cluster.kernel.links_exist, [*waiting]) if waiting else ()
     never_taken = {waiting[name] for name in here}
     return never_taken | {id_ for id_, each in there.items() if each.host_if in ended}
 

@@ -4,9 +4,8 @@ import msgspec
 
 from meshd.core.plan.names import container_device, veth
 from meshd.model import ID_BYTES, MOVED, Body, Endpoint, EndpointId, Item, Kind, Version
-from meshd.system.agent.clock import Entropy
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 
 def item_of(tables: Tables, endpoint_id: EndpointId) -> Item | None:
@@ -23,8 +22,7 @@ def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
 
 
 def first_item(
-    tables: Tables,
-    writer: RecordWriter,
+    cluster: Cluster,
     endpoint_id: EndpointId,
     endpoint: Endpoint,
     *,
@@ -36,18 +34,20 @@ def first_item(
     ``local`` is true if the network exists only on this host. ``since`` is the record's lowest incarnation,
     by default the time of the endpoint's creation.
     """
-    former, since = item_of(tables, endpoint_id), endpoint.created_ms if since is None else since
+    former, since = item_of(cluster, endpoint_id), endpoint.created_ms if since is None else since
     if former is not None:
         since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks
-    version = Version(since, 0, tables.me)
+    version = Version(since, 0, cluster.me)
     if local:
         return Item(Kind.LOCAL_ENDPOINT, endpoint_id, version, endpoint)
-    if former is not None and (former.origin != tables.me or former.version.counter >= MOVED):
+    if former is not None and (former.origin != cluster.me or former.version.counter >= MOVED):
         version = version._replace(counter=MOVED)
-    return Item(Kind.ENDPOINT, endpoint_id, version, endpoint, origin=tables.me, seq=writer.next_seq())
+    return Item(
+        Kind.ENDPOINT, endpoint_id, version, endpoint, origin=cluster.me, seq=cluster.writer.next_seq()
+    )
 
 
-def next_version(tables: Tables, writer: RecordWriter, item: Item, body: Body, *, dead: bool = False) -> Item:
+def next_version(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
     """Build the next version of one of this host's records.
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
@@ -56,17 +56,19 @@ def next_version(tables: Tables, writer: RecordWriter, item: Item, body: Body, *
     The version's writer is this daemon's session. After a restore from a backup, this host may repeat a
     counter with another body, and hosts never exchange records whose versions are equal.
     """
-    session = tables.members[tables.me].facts.session
+    session = cluster.members[cluster.me].facts.session
     version = item.version._replace(counter=item.version.counter + 1, writer=session)
-    origin, seq = (tables.me, writer.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
+    origin, seq = (
+        (cluster.me, cluster.writer.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
+    )
     return msgspec.structs.replace(item, version=version, body=body, dead=dead, origin=origin, seq=seq)
 
 
-def fresh_endpoint_id(tables: Tables, entropy: Entropy) -> EndpointId:
+def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
     """Generate an endpoint id with an unused prefix, since device names are derived from the prefix."""
     while True:
-        endpoint_id = entropy(ID_BYTES)
-        if not has_device(tables, endpoint_id):
+        endpoint_id = cluster.entropy(ID_BYTES)
+        if not has_device(cluster, endpoint_id):
             return endpoint_id
 
 

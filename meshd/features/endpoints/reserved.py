@@ -53,13 +53,13 @@ async def reserve(
         cluster.locks.reserved[earlier.endpoint] = both
         return both
     facts = networks.facts(network)
-    networks.check_takes_endpoints(cluster, cluster.alarms, facts)
+    networks.check_takes_endpoints(cluster, facts)
     requester = await identify() if identify is not None and want is None else Requester()
     to = Recipient(
         ctx.address_ctx,
         network,
         _single_family_layout(Layout.of(network), subnet),
-        fresh_endpoint_id(cluster, cluster.entropy),
+        fresh_endpoint_id(cluster),
     )
 
     async def allot(wanted: tuple[bytes, ...]) -> Allocation:

@@ -12,21 +12,20 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan.publish import Publication
 from meshd.features.endpoints.publish import PROTOCOL_NAMES
 from meshd.model import text_first, text_ip
-from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.host.sockets import Listener
-from meshd.system.kernel.namespace import Namespace
 
 SHADOWED = AlarmKind("shadowed-sockets", check="other programs")
 _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
-async def shadowed_sockets_alarm(tables: Tables, reconciler: Reconciler, kernel: Namespace) -> Alarm | None:
+async def shadowed_sockets_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm about host sockets whose traffic goes to a published port. Raises KernelError."""
-    if not any((found := tables.endpoints.get(id_)) and found.published for id_ in tables.attachments):
+    if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
         return None
-    sockets = await reconciler.in_kernel_thread(kernel.listeners)
-    told = sorted({text for socket in sockets for text in _shadowing_ports(tables, socket)})
+    sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
+    told = sorted({text for socket in sockets for text in _shadowing_ports(cluster, socket)})
     if not told:
         return None
     return SHADOWED(

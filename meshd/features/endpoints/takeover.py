@@ -13,10 +13,7 @@ from meshd.features.endpoints.originals import former_identities
 from meshd.features.endpoints.records import first_item
 from meshd.features.networks import networks
 from meshd.model import MOVED, Item, Kind, Version, text_id
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 log = structlog.get_logger()
 
@@ -31,11 +28,7 @@ async def take_over(
     if record is not None and record.dead:
         return  # the endpoint has a tombstone; usually a detach was interrupted before it deleted the device
     adoption.lost_state = True
-    item = (
-        _rebuild_record(cluster, cluster.writer, cluster.clock, found)
-        if record is None
-        else _with_own_host(cluster, cluster.writer, record)
-    )
+    item = _rebuild_record(cluster, found) if record is None else _with_own_host(cluster, record)
     if item is None:
         return
     before = cluster.store.get(Kind.ATTACHMENT, item.id)
@@ -50,38 +43,36 @@ async def take_over(
     log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 
-def _rebuild_record(
-    tables: Tables, writer: RecordWriter, clock: Clock, found: RunningEndpoint
-) -> Item | None:
+def _rebuild_record(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     """Build a record for a running endpoint that no host knows.
 
     Returns None if the endpoint has no address that its network could have assigned, or if its address is
     taken.
     """
-    network, now = networks.by_id(tables, found.network), clock.wall_ms()
-    body = recovered.endpoint(found, Layout.of(network), tables.me, now)
-    if body is None or any(endpoints_with_address(tables, network, ip) for ip in body.ips):
+    network, now = networks.by_id(cluster, found.network), cluster.clock.wall_ms()
+    body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
+    if body is None or any(endpoints_with_address(cluster, network, ip) for ip in body.ips):
         return None
     if found.own:
-        body = msgspec.structs.replace(body, name=hostaccess.own_name(tables))
+        body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
     # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
     # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
-    since = now if former_identities(tables) else 0
+    since = now if former_identities(cluster) else 0
     id_, local = recovered.endpoint_id(found), networks.is_local(network)
-    return first_item(tables, writer, id_, body, local=local, since=since)
+    return first_item(cluster, id_, body, local=local, since=since)
 
 
-def _with_own_host(tables: Tables, writer: RecordWriter, record: Item) -> Item | None:
+def _with_own_host(cluster: Cluster, record: Item) -> Item | None:
     """Return an endpoint's record with this host as its owner, or None if another machine owns it.
 
     A record may name a host id that this machine had before it lost its state. Such a host is recognised by
     having the same underlay address as this one.
     """
-    body = tables.endpoints[record.id]
-    if body.host == tables.me:
+    body = cluster.endpoints[record.id]
+    if body.host == cluster.me:
         return record
-    if body.host not in former_identities(tables):
+    if body.host not in former_identities(cluster):
         return None
-    version = Version(record.version.incarnation + 1, MOVED, tables.me)
-    body = msgspec.structs.replace(body, host=tables.me)
-    return Item(Kind.ENDPOINT, record.id, version, body, origin=tables.me, seq=writer.next_seq())
+    version = Version(record.version.incarnation + 1, MOVED, cluster.me)
+    body = msgspec.structs.replace(body, host=cluster.me)
+    return Item(Kind.ENDPOINT, record.id, version, body, origin=cluster.me, seq=cluster.writer.next_seq())

@@ -21,8 +21,6 @@ class Voided:
             if id_ not in cluster.attachments or cluster.me in cluster.forgotten:
                 cluster.let_go(id_)
             elif cluster.store.get(Kind.ENDPOINT, id_) is None:
-                await cluster.writer.commit([next_version(cluster, cluster.writer, item, item.body)])
+                await cluster.writer.commit([next_version(cluster, item, item.body)])
             else:
-                await cluster.writer.commit(
-                    [first_item(cluster, cluster.writer, id_, item.body, local=False)]
-                )
+                await cluster.writer.commit([first_item(cluster, id_, item.body, local=False)])

@@ -13,7 +13,6 @@ import msgspec
 from meshd import seed, shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.core.node import Node
 from meshd.core.state.internet import is_public
 from meshd.core.wire import keys
 from meshd.core.wire.key_exchange import Answer
@@ -21,9 +20,7 @@ from meshd.errors import ConfigError
 from meshd.features.hosts.duplicate_id import reset_instructions
 from meshd.features.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first, text_id
-from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 from meshd.system.storage import files, founding
 
 REFUSED = AlarmKind("invitation", check="peers", fatal=True)
@@ -156,20 +153,20 @@ def _rejoin_alarm(summary: str) -> Alarm:
     return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
-def check_stranded_networks(tables: Tables, node: Node, alarms: Alarms) -> None:
+def check_stranded_networks(cluster: Cluster) -> None:
     """Raise or clear the alarm about local endpoints whose network was removed by an expulsion.
 
     Call only while this host is in sync.
     """
-    networks = tables.endpoints.networks_of(tables.me) if node.authority.rolls else ()
-    gone = sorted(id_ for id_ in networks if id_ not in tables.claims and id_ not in tables.kept)
-    endpoints = [(network, id_) for network in gone for id_ in tables.endpoints.at(network, tables.me)]
+    networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
+    gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
+    endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
     if not endpoints:
-        alarms.clear(STRANDED)
+        cluster.alarms.clear(STRANDED)
         return
-    names = text_first([tables.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
+    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
     network, first = map(text_id, endpoints[0])
-    alarms.report(
+    cluster.alarms.report(
         STRANDED(
             f"{names}: the network was withdrawn, because the host that created it was expelled or is not "
             "admitted",

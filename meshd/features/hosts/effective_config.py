@@ -10,7 +10,6 @@ from meshd.config import Settings
 from meshd.errors import ConfigError
 from meshd.features.hosts.reload import LIVE, in_thread
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 from meshd.system.storage import files
 
 DEFAULT = "default"
@@ -39,7 +38,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
-    found = _detected_values(cluster, cluster.settings)
+    found = _detected_values(cluster)
     settings = []
     for table, keys in running.items():
         for name, value in keys.items():
@@ -63,8 +62,8 @@ def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))
 
 
-def _detected_values(tables: Tables, settings: Settings) -> dict[str, str]:
+def _detected_values(cluster: Cluster) -> dict[str, str]:
     """Return the values that the daemon has chosen itself for settings that are unset."""
-    me = tables.members[tables.me]
+    me = cluster.members[cluster.me]
     told = {"host.name": me.facts.name, "gossip.advertise": me.address.host}
-    return told if settings.gossip.advertise else {**told, "gossip.bind": me.address.host}
+    return told if cluster.settings.gossip.advertise else {**told, "gossip.bind": me.address.host}

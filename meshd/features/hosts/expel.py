@@ -24,7 +24,6 @@ from meshd.features.hosts.leave import Handed, commit_removal, transferred
 from meshd.features.hosts.ringkeys import RingFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 
 Signature = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{128}$")]
 Hex = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$")]
@@ -82,8 +81,8 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     ``without`` names further hosts to leave off the roll (the list of hosts that stay).
     """
     member, others = (
-        _find_host(cluster, cluster.node, host),
-        {_find_host(cluster, cluster.node, other).id for other in without},
+        _find_host(cluster, host),
+        {_find_host(cluster, other).id for other in without},
     )
     if not cluster.operator:
         raise Conflict(
@@ -129,7 +128,7 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
     hosts, or if the earlier roll is missing. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
-    member, node = _find_host(cluster, cluster.node, request.host), cluster.node
+    member, node = _find_host(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
     if not verify_signature(
         cluster.operator, signature, expulsion_text(cluster.cluster_id, member.id, request.number)
@@ -145,7 +144,7 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
         off_the_roll = () if roll is None else cluster.members.keys() - rolls.RollIndex(roll).hosts.keys()
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.clock.wall_ms())
-    handed = await commit_removal(cluster, cluster.writer, member, items)
+    handed = await commit_removal(cluster, member, items)
     # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
     # periodic job rotates the key later.
     if node.ring.can_make(node.authority):
@@ -175,23 +174,25 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
     raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")
 
 
-def _find_host(tables: Tables, node: Node, host: str) -> Member:
+def _find_host(cluster: Cluster, host: str) -> Member:
     """Find the only host, past or present, with this name, id or id prefix. Raises NotFound, Conflict."""
-    meant = sorted(matching_hosts(host, {member.id: member.facts.name for member in tables.members.values()}))
+    meant = sorted(
+        matching_hosts(host, {member.id: member.facts.name for member in cluster.members.values()})
+    )
     if not meant:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members --all lists them")
     if len(meant) > 1:
-        listed = ", ".join(_describe_member(tables, node, tables.members[each]) for each in meant)
+        listed = ", ".join(_describe_member(cluster, cluster.members[each]) for each in meant)
         raise Conflict(
             f"{host} matches {len(meant)} hosts: {listed}; nothing was changed",
             "specify the host by id: meshctl expel ID",
         )
-    if meant[0] == tables.me:
+    if meant[0] == cluster.me:
         raise Conflict("a host cannot expel itself", "meshctl leave, or expel it from another host")
-    return tables.members[meant[0]]
+    return cluster.members[meant[0]]
 
 
-def _describe_member(tables: Tables, node: Node, member: Member) -> str:
-    state = "forgotten" if member.id in tables.forgotten else str(member.state)
-    state = "expelled" if member.id in node.authority.expelled else state
+def _describe_member(cluster: Cluster, member: Member) -> str:
+    state = "forgotten" if member.id in cluster.forgotten else str(member.state)
+    state = "expelled" if member.id in cluster.node.authority.expelled else state
     return f"{text_id(member.id)} ({state}, {member.address.host})"

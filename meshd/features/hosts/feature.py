@@ -39,7 +39,6 @@ from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job, Update
 from meshd.system.agent.reports import DevicesChanged
-from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import Deferred, on_demand
 
@@ -69,9 +68,6 @@ class HostsFeature(Feature):
         self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served
     ) -> None:
         self.cluster = cluster
-        self.tables: Tables = cluster
-        self.node = cluster.node
-        self.clock = cluster.clock
         self.seeds = seeds
         self.endpoint_ctx = endpoint_ctx
         self.prober = prober
@@ -146,9 +142,7 @@ class HostsFeature(Feature):
             on_event={
                 node.PathChanged: cluster.tasks.batched(partial(self.mtu_watch.check, cluster), batch_s),
                 node.RingChanged: ring_changed,
-                node.JoinAsked: cluster.tasks.in_background(
-                    partial(invitations.admit, cluster.writer, cluster.node, cluster.gossip, cluster.clock)
-                ),
+                node.JoinAsked: cluster.tasks.in_background(partial(invitations.admit, cluster)),
                 node.Refused: lambda _: admission_checks.update_alarm(cluster),
                 swim.Cloned: partial(duplicate_id.handle_duplicate, cluster),
                 swim.MemberAlive: member_changed,
@@ -183,8 +177,7 @@ class HostsFeature(Feature):
                 Job(partial(check_tcp, cluster, set()), polls=lambda: cluster.peers.streams.failures),
                 Job(
                     lambda: cluster.alarms.update(
-                        reinstalled.REPLACED,
-                        reinstalled.replaced_hosts_alarm(cluster, cluster.alarms, cluster.clock),
+                        reinstalled.REPLACED, reinstalled.replaced_hosts_alarm(cluster)
                     )
                 ),
                 Job(own_record.republish_if_stale),
@@ -196,36 +189,20 @@ class HostsFeature(Feature):
                 Job(partial(operators.drop_former, cluster, self.own_record)),
                 Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
                 Job(partial(leave.take_over, cluster), needs_sync=True),
+                Job(partial(leave.hand_back, cluster), needs_sync=True),
+                Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 Job(
-                    partial(leave.hand_back, cluster, cluster.writer, cluster.node, cluster.alarms),
-                    needs_sync=True,
-                ),
-                Job(
-                    partial(admission_checks.check_stranded_networks, cluster, cluster.node, cluster.alarms),
-                    needs_sync=True,
-                ),
-                Job(
-                    partial(
-                        leave.name_successors,
-                        cluster,
-                        cluster.writer,
-                        cluster.alarms,
-                        self.endpoint_ctx.address_ctx.grant_requests,
-                    ),
+                    partial(leave.name_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
                     needs_sync=True,
                 ),
                 Job(expiry.check, polls=lambda: expiry.failed_since),
                 Job(partial(self.mtu_watch.check, cluster)),
             ],
             queries=[
-                invitations.LIST.answered_by(
-                    partial(invitations.issued_here, cluster, cluster.node, cluster.clock)
-                ),
-                invitations.REVOKE.answered_by(
-                    partial(invitations.revoke_here, cluster, cluster.writer, cluster.node, cluster.clock)
-                ),
-                paths.QUERY.answered_by(partial(paths.own_measurements, cluster, cluster.node, self.prober)),
-                NARROWEST.answered_by(partial(narrowest, cluster.node, cluster.gossip, cluster.clock)),
+                invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
+                invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
+                paths.QUERY.answered_by(partial(paths.own_measurements, cluster, self.prober)),
+                NARROWEST.answered_by(partial(narrowest, cluster)),
             ],
         )
         yield Hooks(

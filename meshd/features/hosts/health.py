@@ -18,10 +18,8 @@ from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.features.networks import encryption
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.gossip import Gossip
 from meshd.system.agent.notify import notify
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
 
 DISK = AlarmKind("disk", check="state", fatal=True)
 SHUT = AlarmKind("forward-chain", check="other firewalls")
@@ -40,7 +38,7 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
             cluster.forwarding, *(desired.networks_with_egress(here, version) for version in (4, 6))
         )
     if trouble := cluster.gossip.trouble():
-        found.append(_send_error_alarm(cluster, cluster.gossip, trouble))
+        found.append(_send_error_alarm(cluster, trouble))
     found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     for error in _refusals(cluster.reconciler):
         # A feature's own alarm may quote the error already.
@@ -61,11 +59,11 @@ def is_repairable(reconciler: Reconciler) -> bool:
     return not any(error and error.errno == errno.EOPNOTSUPP for error in errors)
 
 
-def _send_error_alarm(tables: Tables, gossip: Gossip, trouble: str) -> Alarm:
+def _send_error_alarm(cluster: Cluster, trouble: str) -> Alarm:
     """Return the alarm about a datagram that the kernel refused to send to a member or a seed."""
-    for member in tables.members.values():
-        if member.address == gossip.unsent_to and member.state != State.LEFT:
-            ping = shell.meshctl("ping", tables.host_name(member.id))
+    for member in cluster.members.values():
+        if member.address == cluster.gossip.unsent_to and member.state != State.LEFT:
+            ping = shell.meshctl("ping", cluster.host_name(member.id))
             return UNSENT(trouble, "to find the cause, run", remedy=ping)
     return UNSENT(trouble, "check this host's routes and firewall")
 

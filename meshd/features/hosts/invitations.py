@@ -21,12 +21,8 @@ from meshd.core.wire.keys import SECRET_BYTES, RingKey
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.hosts import queries
 from meshd.model import Item, Kind, text_first, text_id
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.gossip import Gossip
 from meshd.system.agent.query import Query, Request
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 log = structlog.get_logger()
 
@@ -103,32 +99,32 @@ def _expired_long_ago(node: Node, item: Item, now_ms: int) -> bool:
     return ended is not None and ended_ms < now_ms - REMEMBERED_MS
 
 
-async def bind_old_tokens(writer: RecordWriter, node: Node) -> None:
+async def bind_old_tokens(cluster: Cluster) -> None:
     """Tie tokens from an older meshd version to the current ring key, so that a rotation invalidates them.
 
     Call at start. Raises Unavailable (disk).
     """
     async with _one_at_a_time:
-        if bound := node.gate.bind_earlier_tokens():
-            await writer.commit(bound)
+        if bound := cluster.node.gate.bind_earlier_tokens():
+            await cluster.writer.commit(bound)
 
 
-async def admit(writer: RecordWriter, node: Node, gossip: Gossip, clock: Clock, event: JoinAsked) -> None:
+async def admit(cluster: Cluster, event: JoinAsked) -> None:
     """Answer a host that presents a token, after recording its admission. Raises Unavailable (disk)."""
-    gate = node.gate
+    gate = cluster.node.gate
     async with _one_at_a_time:
-        if (applicant := gate.applicant(event.datagram, clock.now())) is None:
+        if (applicant := gate.applicant(event.datagram, cluster.clock.now())) is None:
             return
         with contextlib.suppress(NotCurrent):  # the joining host will repeat its request
-            if records := gate.admission_records(applicant, clock.wall_ms()):
-                await writer.commit(records)
-            refusal = gate.applicant_refusal(applicant, clock.wall_ms())
+            if records := gate.admission_records(applicant, cluster.clock.wall_ms()):
+                await cluster.writer.commit(records)
+            refusal = gate.applicant_refusal(applicant, cluster.clock.wall_ms())
             log.info(
                 "a host presented a join token", id=text_id(applicant.host), at=str(event.source),
                 token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
             )  # fmt: skip
-            node.admit(applicant, event.source, clock.now(), clock.wall_ms())
-            gossip.pump()
+            cluster.node.admit(applicant, event.source, cluster.clock.now(), cluster.clock.wall_ms())
+            cluster.gossip.pump()
 
 
 async def listed(cluster: Cluster) -> Tokens:
@@ -146,7 +142,7 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
             "nothing was changed",
             "to invalidate this token and all others: meshctl key rotate",
         )
-    if found := await revoke_here(cluster, cluster.writer, cluster.node, cluster.clock, id_):
+    if found := await revoke_here(cluster, id_):
         return found[0]
     found, unanswered = await _ask_all(cluster, REVOKE, id_)
     if found:
@@ -174,33 +170,31 @@ async def _ask_all(
     return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
 
-def _describe_token(tables: Tables, node: Node, clock: Clock, item: Item) -> ListedToken:
+def _describe_token(cluster: Cluster, item: Item) -> ListedToken:
     body = invitation(item)
     return ListedToken(
         id=token_id(item),
         kind="once" if body.once else "expiring",
-        state=STATES[node.gate.why_token_invalid(body, clock.wall_ms())],
-        host=tables.host_name(tables.me),
+        state=STATES[cluster.node.gate.why_token_invalid(body, cluster.clock.wall_ms())],
+        host=cluster.host_name(cluster.me),
         created=body.created_ms / 1000 or None,
         expires=body.expires_ms / 1000 or None,
-        joined=[*map(tables.host_name, body.admitted)],
+        joined=[*map(cluster.host_name, body.admitted)],
     )
 
 
-async def revoke_here(
-    tables: Tables, writer: RecordWriter, node: Node, clock: Clock, id_: str
-) -> list[ListedToken]:
+async def revoke_here(cluster: Cluster, id_: str) -> list[ListedToken]:
     """Revoke a token and return it, if this host has issued it. Raises Unavailable (disk)."""
     async with _one_at_a_time:
-        now_ms = clock.wall_ms()
-        meant = [item for item in tables.store.live(Kind.INVITATION) if token_id(item) == id_]
+        now_ms = cluster.clock.wall_ms()
+        meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
         # Also make the token expire now, because after a downgrade, meshd would ignore the ``revoked`` field.
         revoked = [next_token_record(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:
-            await writer.commit(revoked)
-    return [_describe_token(tables, node, clock, item) for item in revoked]
+            await cluster.writer.commit(revoked)
+    return [_describe_token(cluster, item) for item in revoked]
 
 
-async def issued_here(tables: Tables, node: Node, clock: Clock, _: None) -> list[ListedToken]:
+async def issued_here(cluster: Cluster, _: None) -> list[ListedToken]:
     """Answer another host's query for the tokens that this host has issued."""
-    return [_describe_token(tables, node, clock, item) for item in tables.store.live(Kind.INVITATION)]
+    return [_describe_token(cluster, item) for item in cluster.store.live(Kind.INVITATION)]

@@ -16,7 +16,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
-from meshd.core.node import Node, takeover
+from meshd.core.node import takeover
 from meshd.core.node.dismissal import FORGOTTEN
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
@@ -40,12 +40,9 @@ from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import grant_recipients
 from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_first, text_id
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.locks import Locks
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 log = structlog.get_logger()
 
@@ -156,10 +153,7 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
     alive = [host for host in grant_recipients(cluster) if host != cluster.me]
-    if alive and (
-        await peer_waits.awaited_for_freshness(cluster.node, cluster.gossip, cluster.clock)
-        or cluster.alarms.state_in_doubt
-    ):
+    if alive and (await peer_waits.awaited_for_freshness(cluster) or cluster.alarms.state_in_doubt):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
         alive = []
 
@@ -167,7 +161,7 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
     before = _earlier_transfers(cluster)
-    await _write_roots(cluster, cluster.writer, {cluster.me})
+    await _write_roots(cluster, {cluster.me})
     grants = transfers(cluster.grants, _networks(cluster), cluster.me, successor)
     if grants:
         await cluster.writer.commit(grants)
@@ -179,16 +173,16 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     return Farewell(_describe_grants(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
-async def _write_roots(tables: Tables, writer: RecordWriter, creators: Collection[HostId]) -> None:
+async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
     """Write the initial grant of single addresses for each network that one of ``creators`` created.
 
     Single addresses are allocated on their own, not as an IPv4 and IPv6 pair (state/addresses/singles.py). A
     network's creator initially owns them all without a grant, but a successor can inherit only addresses that
     a grant records.
     """
-    for item in list(tables.store.live(Kind.NETWORK)) if creators else ():
-        if creator(tables, item.id) in creators:
-            await write_root(tables, writer, item.id)
+    for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
+        if creator(cluster, item.id) in creators:
+            await write_root(cluster, item.id)
 
 
 def _earlier_transfers(tables: Tables) -> list[Item]:
@@ -214,24 +208,22 @@ class ForgetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fenced: bool = False
 
 
-async def forget(
-    tables: Tables, writer: RecordWriter, clock: Clock, request: ForgetRequest
-) -> tuple[Member, list[Handed]]:
+async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list[Handed]]:
     """Remove a host from the cluster permanently. Return that host and the new owners of its address blocks.
 
     Its endpoints become void, its blocks go to its successors, and it can never rejoin with the same
     identity. Raises NotFound, BadRequest, Conflict, Unavailable (disk).
     """
-    member = find_member(tables, request.host)
-    name = tables.host_name(member.id)
-    if member.id == tables.me:
+    member = find_member(cluster, request.host)
+    name = cluster.host_name(member.id)
+    if member.id == cluster.me:
         raise Conflict("a host cannot forget itself", "meshctl leave")
-    if member.id in tables.forgotten:
+    if member.id in cluster.forgotten:
         # If a forgotten host runs again for a moment, it announces that it is alive, and later counts as
         # failed. Mark it as left again.
         if member.state == "failed" and request.fenced:
-            await writer.commit([member.item(Rank.LEFT)])
-        return member, transferred(tables, member.id)
+            await cluster.writer.commit([member.item(Rank.LEFT)])
+        return member, transferred(cluster, member.id)
     if member.state in ("alive", "suspect"):
         hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
@@ -241,25 +233,23 @@ async def forget(
             "nothing was changed"
         )
         raise BadRequest(what, "make sure that the host is off, then confirm with --fenced")
-    at_ms = clock.wall_ms()
-    forgotten = Forgotten(member.facts.name, tables.bare_name(tables.me), at_ms)
-    record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, tables.me), forgotten)
-    return member, await commit_removal(tables, writer, member, [record, member.item(Rank.LEFT)])
+    at_ms = cluster.clock.wall_ms()
+    forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
+    record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
+    return member, await commit_removal(cluster, member, [record, member.item(Rank.LEFT)])
 
 
-async def commit_removal(
-    tables: Tables, writer: RecordWriter, member: Member, records: Sequence[Item]
-) -> list[Handed]:
+async def commit_removal(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
     """Commit the records that forget or expel a host, and return the new owners of its address blocks.
 
     Raises Unavailable (disk).
     """
-    book, networks, forgotten = tables.grants, _networks(tables), tables.forgotten
+    book, networks, forgotten = cluster.grants, _networks(cluster), cluster.forgotten
     earlier = [
         host for host in sorted(forgotten) if takeover.inherited(book, networks, host, member.id, forgotten)
     ]
-    await writer.commit(records)
-    return [handed for giver in (member.id, *earlier) for handed in transferred(tables, giver)]
+    await cluster.writer.commit(records)
+    return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
 
 
 def transferred(tables: Tables, giver: HostId) -> list[Handed]:
@@ -272,11 +262,11 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     return _describe_grants(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
-def awaited_members(tables: Tables, node: Node) -> list[str]:
+def awaited_members(cluster: Cluster) -> list[str]:
     """Name the failed members that must return before any host may take over a forgotten host's addresses."""
-    networks = _networks(tables)
-    pending = any(tables.grants.owned(network, host) for host in tables.forgotten for network in networks)
-    return peer_waits.failed_member_names(tables, node) if pending else []
+    networks = _networks(cluster)
+    pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
+    return peer_waits.failed_member_names(cluster) if pending else []
 
 
 async def take_over(cluster: Cluster) -> None:
@@ -286,11 +276,11 @@ async def take_over(cluster: Cluster) -> None:
     """
     alarm = None
     if cluster.forgotten and not cluster.alarms.allocation_stopped:
-        await _write_roots(cluster, cluster.writer, cluster.forgotten)
+        await _write_roots(cluster, cluster.forgotten)
         due = partial(takeover.due, cluster.node, cluster.grants)
         if due(_networks(cluster)):
-            if await peer_waits.awaited_for_takeover(cluster.node, cluster.gossip, cluster.clock):
-                alarm = _takeover_alarm(peer_waits.failed_member_names(cluster, cluster.node))
+            if await peer_waits.awaited_for_takeover(cluster):
+                alarm = _takeover_alarm(peer_waits.failed_member_names(cluster))
             elif not cluster.alarms.allocation_stopped:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
                 await cluster.writer.commit(due(_networks(cluster)))
@@ -308,25 +298,23 @@ def _takeover_alarm(hosts: Sequence[str]) -> Alarm | None:
     )
 
 
-async def hand_back(tables: Tables, writer: RecordWriter, node: Node, alarms: Alarms) -> None:
+async def hand_back(cluster: Cluster) -> None:
     """Give back address blocks that this host took over from a forgotten host, if the `forget` was undone.
 
     A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
     (disk).
     """
-    if alarms.allocation_stopped or not tables.grants.provisional:
+    if cluster.alarms.allocation_stopped or not cluster.grants.provisional:
         return
-    grants, marks = takeover.withdrawn(node, tables.grants, _networks(tables))
+    grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
     for grant in grants:
         # Record the grant before the commit, so that no attach uses the address block meanwhile.
-        tables.grants.add(grant)
+        cluster.grants.add(grant)
     if marks:
-        await writer.commit(grants, marks)
+        await cluster.writer.commit(grants, marks)
 
 
-async def name_successors(
-    tables: Tables, writer: RecordWriter, alarms: Alarms, grant_requests: GrantRequests
-) -> None:
+async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> None:
     """Appoint successors (hosts that inherit a forgotten host's addresses) where a network has too few.
 
     Only the host that owns a network's first address appoints that network's successors.
@@ -334,24 +322,28 @@ async def name_successors(
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
     """
-    book, hosts, gone = tables.grants, {*grant_recipients(tables)}, tables.gone()
+    book, hosts, gone = cluster.grants, {*grant_recipients(cluster)}, cluster.gone()
 
     def due(network: bytes) -> Item | None:
-        return None if alarms.allocation_stopped else appointment_grant(book, network, tables.me, hosts, gone)
+        return (
+            None
+            if cluster.alarms.allocation_stopped
+            else appointment_grant(book, network, cluster.me, hosts, gone)
+        )
 
-    for network in _networks(tables):
+    for network in _networks(cluster):
         while (item := due(network)) is not None:
             known = book.uncontested_grants(network)
-            if any(tables.store.get(Kind.GRANT, key) is None for key in known):
+            if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _unconfirming_hosts(tables, grant_requests, _grant(item).successors, known):
+            if silent := await _unconfirming_hosts(cluster, grant_requests, _grant(item).successors, known):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
             if due(network) == item and book.uncontested_grants(network) == known:
                 # Add the grant now, so that tasks that run during the commit see the new successors.
                 book.add(item)
-                await writer.commit([item])
+                await cluster.writer.commit([item])
             break
 
 

@@ -9,13 +9,10 @@ import trio
 
 from meshd.alarms import AlarmKind
 from meshd.config import MTU_HOSTS_NAMED
-from meshd.core.node import Node
 from meshd.core.state.pathcheck import Mismatch, mismatches
 from meshd.features.hosts import queries
 from meshd.model import HostId
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.gossip import Gossip
 from meshd.system.agent.query import Query
 
 log = structlog.get_logger("meshd.mtu")
@@ -29,26 +26,26 @@ MEASURED_TRIES = 140
 MEASURED_EVERY_S = 0.05
 
 
-async def measure(node: Node, gossip: Gossip, clock: Clock, host: HostId, *, restart: bool = True) -> int:
+async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> int:
     """Measure the path MTU to a host. Return 0 if the host does not answer.
 
     Without ``restart``, a measurement that is already running is awaited instead.
     """
-    if restart or not node.measuring(host):
-        node.measure_path(host, clock.now())
-        gossip.pump()
+    if restart or not cluster.node.measuring(host):
+        cluster.node.measure_path(host, cluster.clock.now())
+        cluster.gossip.pump()
     for _ in range(MEASURED_TRIES):
-        if not node.measuring(host):
+        if not cluster.node.measuring(host):
             break
         await trio.sleep(MEASURED_EVERY_S)
-    return node.known_path_mtu(host)
+    return cluster.node.known_path_mtu(host)
 
 
-async def narrowest(node: Node, gossip: Gossip, clock: Clock, asker: HostId) -> int:
+async def narrowest(cluster: Cluster, asker: HostId) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
     # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
-    back = await measure(node, gossip, clock, asker, restart=False)
-    return min(filter(None, (back, *(path.mtu for path in node.paths.values()))), default=0)
+    back = await measure(cluster, asker, restart=False)
+    return min(filter(None, (back, *(path.mtu for path in cluster.node.paths.values()))), default=0)
 
 
 class MtuWatch:

@@ -6,13 +6,11 @@ from types import NoneType
 import msgspec
 import trio
 
-from meshd.core.node import Node
 from meshd.features.hosts import queries
 from meshd.features.monitor.prober import Prober, transport
 from meshd.model import HostId, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
-from meshd.system.agent.tables import Tables
 
 
 class Measured(msgspec.Struct, frozen=True, array_like=True):
@@ -67,16 +65,16 @@ class Paths(msgspec.Struct, frozen=True):
 QUERY = Query("paths", NoneType, dict[str, Measured])
 
 
-async def own_measurements(tables: Tables, node: Node, prober: Prober, _: None) -> dict[str, Measured]:
+async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found, outages = {}, prober.outages()
-    for host in tables.alive():
-        if host != tables.me:
-            member, path = tables.members[host], node.paths.get(host)
+    for host in cluster.alive():
+        if host != cluster.me:
+            member, path = cluster.members[host], cluster.node.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
-            relay = node.routes.reach(host).relay.hex()
+            relay = cluster.node.routes.reach(host).relay.hex()
             found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded, broken, relay)
     return found
 

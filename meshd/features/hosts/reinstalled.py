@@ -21,8 +21,6 @@ from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.features.hosts import leave
 from meshd.features.hosts.address_checks import HEARD_S, SHARED
 from meshd.model import Address, text_first, text_id
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -70,9 +68,7 @@ async def forget_former_identities(cluster: Cluster) -> None:
         return
     for before in found:
         log.warning("this host was reinstalled: forgetting its previous identity", id=text_id(before.id))
-        await leave.forget(
-            cluster, cluster.writer, cluster.clock, leave.ForgetRequest(text_id(before.id), fenced=True)
-        )
+        await leave.forget(cluster, leave.ForgetRequest(text_id(before.id), fenced=True))
 
 
 async def _has_stale_endpoint_device(cluster: Cluster) -> bool:
@@ -81,7 +77,7 @@ async def _has_stale_endpoint_device(cluster: Cluster) -> bool:
     return any((each.object, each.what) in devices for each in (await cluster.reconciler.diff())["stale"])
 
 
-def replaced_hosts_alarm(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm | None:
+def replaced_hosts_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm about failed hosts whose address a different machine may have taken.
 
     An operator must confirm that they are off before they can be forgotten.
@@ -89,17 +85,17 @@ def replaced_hosts_alarm(tables: Tables, alarms: Alarms, clock: Clock) -> Alarm 
     Hosts that were heard recently are left out, because they are evidently running. There is no alarm while
     two hosts share an address, or while this host has no live peer and so cannot tell which hosts are off.
     """
-    if alarms.is_active(SHARED) or len(tables.alive()) < 2:
+    if cluster.alarms.is_active(SHARED) or len(cluster.alive()) < 2:
         return None
-    lately = clock.now() - HEARD_S
+    lately = cluster.clock.now() - HEARD_S
     found = {}
-    for before, now in replaced(tables.members.values()):
+    for before, now in replaced(cluster.members.values()):
         silent = before.last_seen is None or before.last_seen < lately
-        elsewhere = tables.at_different_sites(before.id, now.id)
-        if silent and not elsewhere and not same_machine(tables, before, now):
-            name = tables.host_name(before.id)
+        elsewhere = cluster.at_different_sites(before.id, now.id)
+        if silent and not elsewhere and not same_machine(cluster, before, now):
+            name = cluster.host_name(before.id)
             found[name] = (
-                f"{tables.host_name(now.id)} at {now.address.host} has replaced {name}, "
+                f"{cluster.host_name(now.id)} at {now.address.host} has replaced {name}, "
                 "which failed and still owns addresses"
             )
     if not found:

@@ -15,7 +15,6 @@ import trio
 from meshd import config
 from meshd.alarms import AlarmKind
 from meshd.config import Settings
-from meshd.core.node import Node
 from meshd.core.wire import keys
 from meshd.features.hosts import admission_checks
 from meshd.features.hosts.expiry import Expiry
@@ -106,9 +105,7 @@ async def preview(cluster: Cluster) -> Reloaded:
 def _compare(cluster: Cluster, wanted: Settings, named: keys.Keyring | None) -> Reloaded:
     from meshd.features.hosts import cutoffs  # imported late because most daemons never reload
 
-    notes = (
-        [] if named is None else _keyring_notes(cluster.settings, cluster.node, wanted.gossip.keyring, named)
-    )
+    notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
@@ -164,15 +161,15 @@ def _read_keyring(path: Path) -> keys.Keyring | None:
     return keys.parse_keyring(files.read_config_text(path), str(path))
 
 
-def _keyring_notes(settings: Settings, node: Node, path: str, named: keys.Keyring) -> list[str]:
+def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
     """Return a note for the operator if the keyring file at ``path`` differs from the keyring in use."""
-    live = node.sealer.keyring
+    live = cluster.node.sealer.keyring
     if named == live:
         return []
     unused = [f"{key.id:04x}" for key in named.keys if live.get(key.id) != key]
     names = ", ".join(unused)
     what = f"has key {names}, which this host does not use" if unused else "differs from the keyring in use"
-    state_dir = settings.host.state_dir
+    state_dir = cluster.settings.host.state_dir
     why = (
         f"the current keyring is stored in {state_dir}, and this file only initialises it at the first start"
     )

@@ -14,7 +14,6 @@ from meshd.core.wire.keys import Keyring, format_keyring
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.model import HostId, text_first
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 from meshd.system.storage import files
 from meshd.system.storage.bootcopy import BootCopy
 
@@ -70,14 +69,14 @@ class RingFile:
         files.write(self._path, text)
 
 
-def list_keys(tables: Tables, node: Node) -> list[ListedKey]:
+def list_keys(cluster: Cluster) -> list[ListedKey]:
     """List the ring keys of this host."""
-    ring, sealer = node.sealer.keyring, node.sealer
-    alive = [host for host in tables.alive() if host != tables.me]
+    ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
+    alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
     # The newest ring key is listed as "installed" only during a rotation. Otherwise it is also the key that
     # this host sends with, and "primary" overrides "installed".
-    states = {node.ring.key.id: "installed", ring.primary.id: "primary"}
+    states = {cluster.node.ring.key.id: "installed", ring.primary.id: "primary"}
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 
@@ -87,7 +86,7 @@ async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) 
     if not request.leave_out:
         check_all_follow(cluster)
     await change(cluster, ring_file)
-    return list_keys(cluster, cluster.node)
+    return list_keys(cluster)
 
 
 async def change(cluster: Cluster, ring_file: RingFile) -> None:

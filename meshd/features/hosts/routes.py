@@ -2,7 +2,6 @@
 
 from typing import Annotated
 
-from meshd.core.node import Node
 from meshd.errors import ConfigError
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.context import EndpointContext
@@ -15,9 +14,7 @@ from meshd.features.hosts.ringkeys import RingFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
 from meshd.model import text_id
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Response
 from meshd.system.http.route import NOTHING, SWITCH, Call, Content, EmptyShape, Query, Route, json_response
 
@@ -61,11 +58,11 @@ async def _drain(
 
 
 async def _undrain(
-    tables: Tables, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Accept new endpoints on this host again."""
     await own_record.drain(False)
-    return DrainShape(False, hostaccess.left_to_drain(tables))
+    return DrainShape(False, hostaccess.left_to_drain(cluster))
 
 
 async def _leave(
@@ -77,17 +74,15 @@ async def _leave(
     return await leave.leave(cluster, endpoint_ctx)
 
 
-async def _list_members(tables: Tables, node: Node, clock: Clock, call: Call) -> list[MemberShape]:
+async def _list_members(cluster: Cluster, call: Call) -> list[MemberShape]:
     """List the cluster's hosts as this host sees them."""
-    return views.members(tables, node, clock, gone=call.switch("all", default=True))
+    return views.members(cluster, gone=call.switch("all", default=True))
 
 
 async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
-    member, blocks = await leave.forget(cluster, cluster.writer, cluster.clock, body)
-    return ForgottenShape(
-        text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster, cluster.node)
-    )
+    member, blocks = await leave.forget(cluster, body)
+    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster))
 
 
 async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
@@ -104,7 +99,7 @@ async def _expel_host(
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = leave.awaited_members(cluster, cluster.node)
+    waiting = leave.awaited_members(cluster)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
@@ -120,9 +115,9 @@ async def _trust_operator(
     return await operators.trust_new_key(cluster, own_record, body)
 
 
-async def _list_keys(tables: Tables, node: Node, call: Call) -> list[ringkeys.ListedKey]:
+async def _list_keys(cluster: Cluster, call: Call) -> list[ringkeys.ListedKey]:
     """List the ids and states of the ring keys that this host holds."""
-    return ringkeys.list_keys(tables, node)
+    return ringkeys.list_keys(cluster)
 
 
 async def _rotate_key(

@@ -11,7 +11,6 @@ from meshd.features.hosts.expel import Staying
 from meshd.features.hosts.leave import Handed
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostId, text_id, text_ip
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.servers import servers_of
 from meshd.system.agent.tables import Tables
@@ -97,11 +96,11 @@ class DrainShape(msgspec.Struct, frozen=True, omit_defaults=True):
     warnings: list[str] = []  # the LAN addresses that have not moved
 
 
-def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[HostId]) -> MemberShape:
+def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
     """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
-    now, mine = clock.now(), found.id == tables.me
+    now, mine = cluster.clock.now(), found.id == cluster.me
     seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
-    routes, runs = node.routes, found.state in PARTICIPATES
+    routes, runs = cluster.node.routes, found.state in PARTICIPATES
     reach = routes.reach(found.id) if runs and not mine else None
     return MemberShape(
         id=text_id(found.id),
@@ -116,18 +115,18 @@ def member(tables: Tables, node: Node, clock: Clock, found: Member, away: Set[Ho
         rtt_ms=None if found.rtt_s is None else round(found.rtt_s * 1000, 3),
         version=found.facts.software,
         last_seen_s=seen,
-        path_mtu=path.mtu if (path := node.paths.get(found.id)) is not None else None,
-        forgotten=found.id in tables.forgotten,
-        gone=found.id in tables.forgotten
+        path_mtu=path.mtu if (path := cluster.node.paths.get(found.id)) is not None else None,
+        forgotten=found.id in cluster.forgotten,
+        gone=found.id in cluster.forgotten
         or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
-        expelled=found.id in node.authority.expelled,
-        admitted=found.id not in tables.store.excluded_hosts,
-        draining=(facts := tables.hosts.get(found.id)) is not None and facts.draining,
+        expelled=found.id in cluster.node.authority.expelled,
+        admitted=found.id not in cluster.store.excluded_hosts,
+        draining=(facts := cluster.hosts.get(found.id)) is not None and facts.draining,
         path=None if reach is None else reach.kind,
-        via=tables.host_name(reach.relay) if reach is not None and reach.relay else None,
+        via=cluster.host_name(reach.relay) if reach is not None and reach.relay else None,
         behind_nat=found.facts.hidden,
-        public_address=_public_address(node, found, mine=mine) if found.facts.hidden else None,
-        relays_for=_relays_for(tables, found.id) if runs and found.id in routes.topology.relays else [],
+        public_address=_public_address(cluster.node, found, mine=mine) if found.facts.hidden else None,
+        relays_for=_relays_for(cluster, found.id) if runs and found.id in routes.topology.relays else [],
     )
 
 
@@ -143,14 +142,14 @@ def _relays_for(tables: Tables, relay: HostId) -> list[str]:
     return sorted(tables.host_name(each.id) for each in users if each.state in PARTICIPATES)
 
 
-def members(tables: Tables, node: Node, clock: Clock, *, gone: bool = True) -> list[MemberShape]:
+def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
     """List the members, sorted by name and id.
 
     Hosts that were forgotten, or left a while ago, are included only if ``gone`` is true.
     """
-    ordered = sorted(tables.members.values(), key=lambda m: (m.facts.name, m.id))
-    away = tables.gone()
-    shown = [member(tables, node, clock, found, away) for found in ordered]
+    ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
+    away = cluster.gone()
+    shown = [member(cluster, found, away) for found in ordered]
     return [each for each in shown if gone or not each.gone]
 
 

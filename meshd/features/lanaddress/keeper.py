@@ -193,7 +193,7 @@ class Keeper:
     ) -> None:
         cluster, lan = self._cluster, self._lan
         # A host that has lost its records must not conclude that no service has the address.
-        current = state_is_current(cluster, cluster.node, cluster.alarms, cluster.clock)
+        current = state_is_current(cluster)
         held, now = ip in lan.survey.held, cluster.clock.now()
         situation = Situation(
             self._own(ip),

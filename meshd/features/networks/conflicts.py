@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from meshd.alarms import AlarmKind
 from meshd.core.state.networks.conflicts import NetworkConflict, find_conflicts, lan_conflicts
 from meshd.model import Network, NetworkId, text_first
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 RIVALS_NAMED_MAX = 4  # conflicting pairs of networks listed in one line of `status`
 RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
@@ -16,31 +15,30 @@ LAN_RIVALS = AlarmKind("rival-lan-networks", check="networks", conflict=True)
 class ConflictWatch:
     """Compares the networks with each other whenever one has changed."""
 
-    def __init__(self, tables: Tables, alarms: Alarms) -> None:
-        self._tables = tables
-        self._alarms = alarms
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
         self._compared: dict[NetworkId, Network] = {}
 
     def check(self) -> None:
         """Raise or clear the alarms about networks that share a VNI or addresses. Call periodically."""
-        tables = self._tables
-        if self._compared == tables.networks:
+        cluster = self._cluster
+        if self._compared == cluster.networks:
             return
-        self._compared = dict(tables.networks)
-        apart = self._describe(find_conflicts(tables.networks))
+        self._compared = dict(cluster.networks)
+        apart = self._describe(find_conflicts(cluster.networks))
         hint = "remove one network of each pair, and recreate it without --subnet and --vni"
         alarm = RIVALS(f"conflicting networks that cannot be used on the same host: {apart}", hint)
-        self._alarms.update(RIVALS, alarm if apart else None)
-        twice = self._describe(lan_conflicts(tables.networks))
+        self._cluster.alarms.update(RIVALS, alarm if apart else None)
+        twice = self._describe(lan_conflicts(cluster.networks))
         hint = (
             "two containers on one LAN may get the same address: move the containers of one network to the "
             "other, then remove the empty network"
         )
         alarm = LAN_RIVALS(f"networks that allocate the same addresses: {twice}", hint)
-        self._alarms.update(LAN_RIVALS, alarm if twice else None)
+        self._cluster.alarms.update(LAN_RIVALS, alarm if twice else None)
 
     def _describe(self, found: Sequence[NetworkConflict]) -> str:
-        shown = self._tables.networks.display_name
+        shown = self._cluster.networks.display_name
         return text_first(
             found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
         )

@@ -1,7 +1,7 @@
 """Checks that this host supports encrypted networks, and reports problems with them."""
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX, Settings
+from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import SetFirewall
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -10,7 +10,6 @@ from meshd.model import Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.servers import servers_of
-from meshd.system.agent.tables import Tables
 from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
 
 
@@ -86,18 +85,18 @@ def health(cluster: Cluster) -> list[Alarm]:
     if error is not None and cluster.node.routes.topology.needs_tunnel and not in_use(cluster):
         what = f"this host needs WireGuard, because some hosts are behind NAT or a relay: {error.what}"
         return [TUNNEL_DOWN(what, error.hint)]
-    return [*missing_barriers(cluster), *_outages(cluster, cluster.settings, cluster.reconciler)]
+    return [*missing_barriers(cluster), *_outages(cluster)]
 
 
-def _outages(tables: Tables, settings: Settings, reconciler: Reconciler) -> list[Alarm]:
+def _outages(cluster: Cluster) -> list[Alarm]:
     """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
-    error = reconciler.tunnels.trouble
+    error = cluster.reconciler.tunnels.trouble
     if error is not None:
         return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
-    silent = reconciler.tunnels.unanswered
-    alive = tables.alive() if settings.gossip.advertise else ()
-    hosts = tables.hosts
-    found = [tables.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
+    silent = cluster.reconciler.tunnels.unanswered
+    alive = cluster.alive() if cluster.settings.gossip.advertise else ()
+    hosts = cluster.hosts
+    found = [cluster.host_name(id_) for id_ in alive if id_ in hosts and hosts[id_].tunnel in silent]
     if not found:
         return []
     what = (
@@ -105,5 +104,5 @@ def _outages(tables: Tables, settings: Settings, reconciler: Reconciler) -> list
         "connect to each other"
     )
     # The router tracks the keepalives that it has refused, and would not apply a new rule to them.
-    hint = f"forward UDP {settings.wireguard.port} to this host, then flush the router's NAT sessions"
+    hint = f"forward UDP {cluster.settings.wireguard.port} to this host, then flush the router's NAT sessions"
     return [TUNNEL_DOWN(what, hint)]

@@ -17,7 +17,6 @@ from meshd.features.networks import networks
 from meshd.features.networks.adopted import restore_name
 from meshd.features.networks.removal import remove_network
 from meshd.model import Item, Kind, NetworkId
-from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
@@ -51,7 +50,7 @@ async def ensure_network(
                 if adopted is None:
                     raise
                 return adopted, True
-    if _may_have_duplicates(cluster, cluster.clock, there):
+    if _may_have_duplicates(cluster, there):
         await trio.sleep(TWIN_S)
         first = _find_by_name(cluster, request.name)
         if (
@@ -87,10 +86,10 @@ def creation_lock(
     return cluster_lock.held(f"network {identity}")
 
 
-def _may_have_duplicates(tables: Tables, clock: Clock, there: Item) -> bool:
+def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
     """Return whether another host may have created a network with the same name at the same time."""
-    young = abs(clock.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
-    return young and not networks.is_local(there) and len(tables.alive()) > 1
+    young = abs(cluster.clock.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
+    return young and not networks.is_local(there) and len(cluster.alive()) > 1
 
 
 async def _merge_into_earlier(cluster: Cluster, made: Item, first: Item) -> bool:

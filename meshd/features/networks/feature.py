@@ -51,16 +51,16 @@ class NetworksFeature(Feature):
 
         def network_changed(change: Change) -> None:
             if change.before and isinstance(change.former, Network) and change.item and change.item.dead:
-                cluster.tasks.background(keep_if_in_use, cluster, cluster.writer, cluster.node, change.before)
+                cluster.tasks.background(keep_if_in_use, cluster, change.before)
 
         yield Hooks(
             queries=[clusterlock.QUERY.answered_by(self.cluster_lock.answer)],
             on_message={BlockAnswer: grant_requests.answered, Held: grant_requests.held},
             on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
             jobs=[
-                Job(ConflictWatch(cluster, cluster.alarms).check),
+                Job(ConflictWatch(cluster).check),
                 Job(OverlapWatch(cluster).check),
-                Job(partial(finish_removals, cluster, cluster.writer, cluster.node)),
+                Job(partial(finish_removals, cluster)),
                 Job(cluster.free_removed_networks),
                 Job(partial(ensure_bridge, cluster)),
             ],

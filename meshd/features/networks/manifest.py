@@ -94,7 +94,7 @@ class NetworkSection(Section):
                     target = targets.pop(name)
                     target.updates = _updates(target.network, request, prune=target.prune)
                 else:
-                    id_ = networks.fresh_id(cluster, cluster.entropy)
+                    id_ = networks.fresh_id(cluster)
                     claims[id_] = network = await networks.plan_settings(cluster, request, id_, claims)
                     target = Target(id_, network, new=True)
             targets[name] = target  # networks are changed in the order in which they were planned

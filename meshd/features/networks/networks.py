@@ -19,7 +19,6 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.networks import encryption, overlaps, vxlans
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
 from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.clock import Entropy
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -143,7 +142,7 @@ def mtu(cluster: Cluster, network: Item) -> int:
     return desired.network_mtu(cluster.view(), facts(network))
 
 
-def check_takes_endpoints(tables: Tables, alarms: Alarms, facts: Network) -> None:
+def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
     """Raise an error if a network cannot take a new endpoint on this host.
 
     Raises Conflict if the network is being removed. Raises Unavailable if this host is draining, or has
@@ -151,8 +150,8 @@ def check_takes_endpoints(tables: Tables, alarms: Alarms, facts: Network) -> Non
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
-    check_gives_addresses(alarms)
-    if tables.draining:
+    check_gives_addresses(cluster.alarms)
+    if cluster.draining:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 
@@ -198,7 +197,7 @@ async def create_network(
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
     async with cluster.locks.network_create_lock:
-        network_id = network_id or fresh_id(cluster, cluster.entropy)
+        network_id = network_id or fresh_id(cluster)
         network = await plan_settings(cluster, request, network_id, cluster.claims, builtin=builtin)
         item, *grants = first_records(cluster, network_id, network)
         await cluster.writer.commit([item, *grants])
@@ -220,9 +219,7 @@ async def plan_settings(
         check_gives_addresses(cluster.alarms, "no network can be created")
     vnis: dict[int, str] = {}
     if request.driver == "overlay":
-        vnis = await vxlans.foreign_vnis(
-            cluster, cluster.settings, cluster.reconciler, cluster.kernel, encrypted=OPTION in request.options
-        )
+        vnis = await vxlans.foreign_vnis(cluster, encrypted=OPTION in request.options)
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
         if not await kernel(cluster.kernel.lan.supports, request.driver):
@@ -269,12 +266,12 @@ def grant_recipients(tables: Tables) -> list[HostId]:
     return sure if len(sure) > 1 else alive
 
 
-def fresh_id(tables: Tables, entropy: Entropy) -> NetworkId:
+def fresh_id(cluster: Cluster) -> NetworkId:
     """Generate a network id with an unused prefix, since device names are derived from the prefix."""
     while True:
-        network_id = entropy(ID_BYTES)
+        network_id = cluster.entropy(ID_BYTES)
         start = network_id[: NAME_HEX // 2]
-        if not any(item.id.startswith(start) for kind in KINDS for item in tables.store.all(kind)):
+        if not any(item.id.startswith(start) for kind in KINDS for item in cluster.store.all(kind)):
             return network_id
 
 

@@ -10,12 +10,10 @@ from collections.abc import Callable, Iterable
 import trio
 
 from meshd import shell
-from meshd.core.node import Node
 from meshd.core.swim.members import Member, State
 from meshd.errors import Unavailable
 from meshd.model import text_first
-from meshd.system.agent.clock import Clock
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 # How long to wait for live hosts to compare state with this one. It is below BLOCK_ASK_TIMEOUT_S, so that a
@@ -25,49 +23,49 @@ STEP_S = 0.05
 HOSTS_NAMED = 3  # hosts listed in one message
 
 
-async def awaited_for_takeover(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
+async def awaited_for_takeover(cluster: Cluster) -> list[Member]:
     """Return the members that must still answer before this host may take over a forgotten host's blocks."""
-    return await _wait(gossip, clock, node.uncompared_members)
+    return await _wait(cluster, cluster.node.uncompared_members)
 
 
-async def awaited_for_freshness(node: Node, gossip: Gossip, clock: Clock) -> list[Member]:
+async def awaited_for_freshness(cluster: Cluster) -> list[Member]:
     """Return the hosts that must still answer to show that this host's state is not from an old backup."""
-    return await _wait(gossip, clock, node.freshness.waiting_for)
+    return await _wait(cluster, cluster.node.freshness.waiting_for)
 
 
-async def check_fresh(tables: Tables, node: Node, gossip: Gossip, clock: Clock) -> None:
+async def check_fresh(cluster: Cluster) -> None:
     """Raise Unavailable if this host's state may have been restored from an old backup.
 
     Call this before giving addresses to another host, because outdated state could lead to granting them
     twice.
     """
-    if missing := names(tables, await awaited_for_freshness(node, gossip, clock)):
+    if missing := names(cluster, await awaited_for_freshness(cluster)):
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
-            f"{tables.host_name(tables.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
+            f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
             f"its state may be outdated; start {missing[0]}, or if it is permanently off: "
             + shell.forget(missing[0])
         )
 
 
-async def _wait(gossip: Gossip, clock: Clock, missing: Callable[[float], list[Member]]) -> list[Member]:
+async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
     deadline = trio.current_time() + WAIT_S
-    while found := missing(clock.now()):
-        gossip.pump()
+    while found := missing(cluster.clock.now()):
+        cluster.gossip.pump()
         if trio.current_time() >= deadline or all(member.state != State.ALIVE for member in found):
             break
         await trio.sleep(STEP_S)
     return found
 
 
-def failed_member_names(tables: Tables, node: Node) -> list[str]:
+def failed_member_names(cluster: Cluster) -> list[str]:
     """Return the names of failed members, which prevent taking over any forgotten host's addresses."""
-    return names(tables, (member for member in node.others() if member.state == State.FAILED))
+    return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
 
 
-def not_taken_over(tables: Tables, node: Node, what: str) -> Unavailable:
+def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
     """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
-    if hosts := failed_member_names(tables, node):
+    if hosts := failed_member_names(cluster):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
             f"start {hosts[0]}; if it is permanently off: {shell.forget(hosts[0])}",

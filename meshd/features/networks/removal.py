@@ -19,7 +19,6 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd import shell
-from meshd.core.node import Node
 from meshd.core.plan import names
 from meshd.core.state import edits
 from meshd.core.state.edits import ROUND
@@ -30,7 +29,6 @@ from meshd.features.networks import networks
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 HOSTS_NAMED = 5  # hosts listed in one error message
 
@@ -97,49 +95,49 @@ def _tombstone(item: Item) -> Item:
     return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
 
 
-async def keep_if_in_use(tables: Tables, writer: RecordWriter, node: Node, before: Item) -> bool:
+async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     """Restore a removed network if this host has an endpoint on it. Return True if it did.
 
     Call when a tombstone has replaced the network's live record ``before``.
     """
-    now = tables.store.get(before.kind, before.id)
+    now = cluster.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
-    if not blocking_endpoints(tables, before, tables.endpoints.at(before.id, tables.me)):
+    if not blocking_endpoints(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
     # Copy the record's update count into the new version, so that if several hosts restore the network, the
     # most recently updated copy wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     # Subnets that were added later are stored in grants, so keep them out of the network's record.
-    added = {subnet for grant in tables.grants.opened(before.id) for subnet in grant.opens}
+    added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}
     subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
     merged = isinstance(now.body, Removed) and bool(now.body.into)
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
     if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
         version = version._replace(counter=version.counter + 1)
-    await _continue_removal(writer, node, msgspec.structs.replace(before, version=version, body=kept))
+    await _continue_removal(cluster, msgspec.structs.replace(before, version=version, body=kept))
     return True
 
 
-async def on_endpoint_gone(tables: Tables, writer: RecordWriter, node: Node, network: NetworkId) -> None:
+async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
     """Finish a network's pending removal if no endpoints are left. Call when an endpoint is deleted."""
-    for item in (tables.store.get(kind, network) for kind in networks.KINDS):
+    for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
-        if item is not None and removing and not tables.endpoints.count_by_host(network):
-            await _continue_removal(writer, node, _tombstone(item))
+        if item is not None and removing and not cluster.endpoints.count_by_host(network):
+            await _continue_removal(cluster, _tombstone(item))
 
 
-async def _continue_removal(writer: RecordWriter, node: Node, item: Item) -> None:
+async def _continue_removal(cluster: Cluster, item: Item) -> None:
     """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
 
     It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that
     host turns out to have been expelled.
     """
-    await writer.commit([node.authority.countersign(item)])
+    await cluster.writer.commit([cluster.node.authority.countersign(item)])
 
 
-async def finish_removals(tables: Tables, writer: RecordWriter, node: Node) -> None:
+async def finish_removals(cluster: Cluster) -> None:
     """Finish the pending removal of every network that has no endpoints left. Call periodically."""
-    for id_ in [id_ for id_, network in tables.networks.items() if network.removing]:
-        await on_endpoint_gone(tables, writer, node, id_)
+    for id_ in [id_ for id_, network in cluster.networks.items() if network.removing]:
+        await on_endpoint_gone(cluster, id_)

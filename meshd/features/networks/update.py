@@ -201,12 +201,12 @@ async def _open(
         if (
             last is not None
             and last[1].owner in cluster.forgotten
-            and await peer_waits.awaited_for_takeover(cluster.node, cluster.gossip, cluster.clock)
+            and await peer_waits.awaited_for_takeover(cluster)
         ):
             what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
-            raise peer_waits.not_taken_over(cluster, cluster.node, f"no subnet can be added: {what}")
+            raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
         if not alone:
-            await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+            await peer_waits.check_fresh(cluster)
             networks.check_gives_addresses(cluster.alarms, "no subnet can be added")
         item = networks.with_granted_subnets(cluster, _stored(cluster, item))
         opens = _plan_subnets(cluster, item, prefixes, gateways)

@@ -5,53 +5,39 @@ New networks avoid their VNIs. If such a device conflicts with a network, the at
 
 import errno
 
-from meshd.config import Settings
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.errors import Conflict, KernelError
 from meshd.model import Network
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
-from meshd.system.kernel.namespace import Namespace
 
 
-async def foreign_vnis(
-    tables: Tables, settings: Settings, reconciler: Reconciler, kernel: Namespace, *, encrypted: bool
-) -> dict[int, str]:
+async def foreign_vnis(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
     """Return the VNIs that other software's devices use on meshd's VXLAN UDP port, with descriptions.
 
     With ``encrypted``, look at IPv6 VXLAN devices, as encrypted networks always use IPv6. Raises KernelError.
     """
-    found = await _at_our_port(tables, settings, reconciler, kernel, encrypted=encrypted)
+    found = await _at_our_port(cluster, encrypted=encrypted)
     return {one.vni: f"device {one.name} of this host" for one in found}
 
 
-async def _at_our_port(
-    tables: Tables, settings: Settings, reconciler: Reconciler, kernel: Namespace, *, encrypted: bool
-) -> list[ForeignVxlan]:
-    me = tables.hosts.get(tables.me)
-    port, family = settings.vxlan.port, 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
-    found = await reconciler.in_kernel_thread(kernel.foreign_vxlans, tables.mark)
+async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxlan]:
+    me = cluster.hosts.get(cluster.me)
+    port, family = cluster.settings.vxlan.port, 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
+    found = await cluster.reconciler.in_kernel_thread(cluster.kernel.foreign_vxlans, cluster.mark)
     return [one for one in found if one.has_port(port, family)]
 
 
-async def explain(
-    tables: Tables,
-    settings: Settings,
-    reconciler: Reconciler,
-    kernel: Namespace,
-    network: Network,
-    error: KernelError,
-) -> Conflict | KernelError:
+async def explain(cluster: Cluster, network: Network, error: KernelError) -> Conflict | KernelError:
     """Explain why the kernel refused a network's VXLAN device, if another device or program is the cause.
 
     Returns a Conflict that names the cause, or else ``error`` unchanged.
     """
-    port, encrypted = settings.vxlan.port, is_encrypted(network)
+    port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
     if error.hint:
         return error  # the error already explains that another program's device has the same name
     if error.errno == errno.EEXIST:
-        here = filter(None, map(tables.networks.get, tables.endpoints.networks_of(tables.me)))
+        here = filter(None, map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me)))
         rivals = [one.name for one in here if one.vni == network.vni and one != network]
         if rivals:
             return Conflict(
@@ -60,9 +46,7 @@ async def explain(
                 "remove one of the two networks, and recreate it without --vni",
             )
         culprits = [
-            one.name
-            for one in await _at_our_port(tables, settings, reconciler, kernel, encrypted=encrypted)
-            if one.vni == network.vni
+            one.name for one in await _at_our_port(cluster, encrypted=encrypted) if one.vni == network.vni
         ]
         moved = "a device that was moved out of this namespace"
         holder = f"device {culprits[0]} of this host" if culprits else moved
@@ -71,9 +55,7 @@ async def explain(
             "delete that device, or recreate the network with another --vni",
         )
     if error.errno == errno.EADDRINUSE:
-        names = [
-            one.name for one in await _at_our_port(tables, settings, reconciler, kernel, encrypted=encrypted)
-        ]
+        names = [one.name for one in await _at_our_port(cluster, encrypted=encrypted)]
         holder = (
             f"device {names[0]} of this host, which has different settings" if names else "another program"
         )

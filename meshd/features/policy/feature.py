@@ -37,7 +37,6 @@ from meshd.features.services.model.spec import settings_of
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.events import EventBus
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
@@ -160,7 +159,7 @@ class PolicyFeature(Feature):
         cluster, policies, recorder, merger = self.cluster, self.policies, self.recorder, self.merger
 
         def entry_changed(change: Change) -> None:
-            _publish(cluster, cluster.events, change)
+            _publish(cluster, change)
             merger.record_changed(change)
 
         def index_service(change: Change) -> None:
@@ -193,8 +192,8 @@ class PolicyFeature(Feature):
             },
             tasks=[recorder.run, merger.run],
             jobs=[
-                Job(partial(enforceable.update_alarms, cluster, cluster.alarms, policies)),
-                Job(partial(barrier.update_alarm, cluster.reconciler, cluster.alarms)),
+                Job(partial(enforceable.update_alarms, cluster, policies)),
+                Job(partial(barrier.update_alarm, cluster)),
                 Job(recorder.read, polls=lambda: recorder.in_use),
             ],
             queries=[
@@ -294,18 +293,18 @@ def _pod_ports(tables: Tables) -> set[str]:
     return {names.veth(id_) for network in networks for id_ in tables.endpoints.at(network, tables.me)}
 
 
-def _publish(tables: Tables, events: EventBus, change: Change) -> None:
+def _publish(cluster: Cluster, change: Change) -> None:
     """Publish the event for a rule or an isolation that was added or removed."""
     entry = change.body or change.former
     if not isinstance(entry, (Rule, Isolation)) or (change.body and change.former):
         return
     id_, text = text_id(change.key.id), requests.describe_entry(entry)
-    network = tables.networks.display_name(entry.network) or text_id(entry.network)
+    network = cluster.networks.display_name(entry.network) or text_id(entry.network)
     what = records.noun(entry)
     if change.body:
-        events.publish("policy-added", network=network, id=id_, entry=what, text=text)
+        cluster.events.publish("policy-added", network=network, id=id_, entry=what, text=text)
     else:
-        events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
+        cluster.events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
 
 
 def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:

@@ -39,7 +39,6 @@ from meshd.features.services.model.table import ServiceTable, service_id
 from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.events import EventBus
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger("meshd.policy")
@@ -196,7 +195,7 @@ class Merger:
         if late or self._cluster.networks.shared_names:
             self._wake.set()
         if change.key.kind == Kind.NETWORK:
-            _announce(self._cluster, self._cluster.events, change)
+            _announce(self._cluster, change)
 
     async def run(self) -> None:
         """Run rounds while there is work, until cancelled."""
@@ -377,14 +376,14 @@ def _lost_settings(twin: Network, keeper: Network) -> list[str]:
     return found + sorted({key for key, _ in user_options(twin).items() ^ user_options(keeper).items()})
 
 
-def _announce(tables: Tables, events: EventBus, change: Change) -> None:
+def _announce(cluster: Cluster, change: Change) -> None:
     """Tell the operator that a twin was merged, and which of its settings no longer apply."""
-    twin, heir = change.former, twins.heir(tables, change.key.id)
+    twin, heir = change.former, twins.heir(cluster, change.key.id)
     if not isinstance(twin, Network) or heir is None:
         return
-    keeper, subnets = tables.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
+    keeper, subnets = cluster.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
     text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
     if lost := _lost_settings(twin, keeper):
         text += f", which differs in: {', '.join(lost)}"
     log.warning(text, id=text_id(change.key.id), into=text_id(heir))
-    events.publish("conflict", network=twin.name, text=text)
+    cluster.events.publish("conflict", network=twin.name, text=text)

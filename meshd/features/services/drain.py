@@ -19,7 +19,6 @@ from meshd.features.services.model.table import ServiceTable
 from meshd.model import Endpoint, EndpointId, Kind, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.firewall.conntrack import Conntrack
 
@@ -119,11 +118,9 @@ async def connections(cluster: Cluster, service_table: ServiceTable, id_: Endpoi
     return Connections(sum(counts.values()), unanswered, unreachable)
 
 
-async def answer_connections(
-    tables: Tables, reconciler: Reconciler, data_plane: DataPlane, asked: _Question
-) -> int:
+async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _Question) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
-    endpoint = _endpoint(tables, asked.endpoint)
+    endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
@@ -131,7 +128,7 @@ async def answer_connections(
     rules = data_plane.balancer.rules
     if asked.draining and rules.error is not None and not rules.given_up:
         raise Unavailable(f"its kernel has refused to drain {endpoint.name}: {rules.error.what}")
-    return await reconciler.in_kernel_thread(_count, frozenset(endpoint.ips), asked.draining)
+    return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips), asked.draining)
 
 
 def _count(ips: frozenset[bytes], draining: bool) -> int:

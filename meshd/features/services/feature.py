@@ -92,9 +92,9 @@ class ServicesFeature(Feature):
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(required.checks_of, table))
-        self.monitor = Monitor(cluster, cluster.node, cluster.alarms, cluster.events, table)
-        self.projects = Projects(cluster, cluster.alarms, table)
-        self.volumes = Volumes(cluster, cluster.alarms)
+        self.monitor = Monitor(cluster, table)
+        self.projects = Projects(cluster, table)
+        self.volumes = Volumes(cluster)
         self.declarations = Declarations(table)
         self.declared = DeclaredServices(self.ctx, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
@@ -145,7 +145,7 @@ class ServicesFeature(Feature):
             service = change.body if isinstance(change.body, Service) else None
             known = service or change.former
             if isinstance(known, Service):
-                manage.index_address(cluster, cluster.clock, change)
+                manage.index_address(cluster, change)
                 table.service_changed(known.network, change.key.id, service)
 
         def index_endpoint(change: Change) -> None:
@@ -160,7 +160,7 @@ class ServicesFeature(Feature):
 
         def release_address(change: Change) -> None:
             if (ended := records.ended(change.before, change.item)) is not None:
-                cluster.tasks.background(manage.release_address, cluster, cluster.writer, ended)
+                cluster.tasks.background(manage.release_address, cluster, ended)
 
         def index_host(_: Change) -> None:
             plane.follow_hosts()
@@ -245,9 +245,7 @@ class ServicesFeature(Feature):
                 drain.DRAIN.answered_by(
                     partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
                 ),
-                drain.CONNECTIONS.answered_by(
-                    partial(drain.answer_connections, cluster, cluster.reconciler, self.data_plane)
-                ),
+                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster, self.data_plane)),
                 required.QUERY.answered_by(partial(required.answer, self.service_table, self.checker)),
             ],
         )

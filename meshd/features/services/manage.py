@@ -23,9 +23,8 @@ from meshd.features.services.model.table import ServiceId, ServiceTable, service
 from meshd.features.services.ports import hostports
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
 from meshd.system.agent import minimum_version
-from meshd.system.agent.clock import Clock
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 from meshd.system.process.ondemand import on_demand
 
 LIST_THEM = "meshctl service ls lists the services"
@@ -190,24 +189,24 @@ def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
     return found[0]
 
 
-def index_address(tables: Tables, clock: Clock, change: Change) -> None:
+def index_address(cluster: Cluster, change: Change) -> None:
     """Mark a service's address as used. When the service is removed, delay the address's reuse."""
     before, after = change.former, change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
-        tables.usage.unreserve(change.key.id)
-        tables.usage.start_cooldown(before.network, before.index, clock.now())
+        cluster.usage.unreserve(change.key.id)
+        cluster.usage.start_cooldown(before.network, before.index, cluster.clock.now())
     if isinstance(after, Service):
-        tables.usage.reserve(after.network, after.index, change.key.id)
+        cluster.usage.reserve(after.network, after.index, change.key.id)
     elif change.item is not None and isinstance(removed := change.item.body, Service):
         # After a restart, only the tombstone shows that the address has been used.
-        tables.usage.start_cooldown(removed.network, removed.index, clock.now())
+        cluster.usage.start_cooldown(removed.network, removed.index, cluster.clock.now())
 
 
-async def release_address(tables: Tables, writer: RecordWriter, service: Service) -> None:
+async def release_address(cluster: Cluster, service: Service) -> None:
     """Release the address of a removed or replaced service, unless another host has done so."""
     grant = records.release(service)
-    if tables.store.get(grant.kind, grant.id) is None:
-        await writer.commit([grant])
+    if cluster.store.get(grant.kind, grant.id) is None:
+        await cluster.writer.commit([grant])
 
 
 async def clean_up_local(ctx: ServiceContext) -> None:
@@ -323,11 +322,9 @@ async def _write_new(
     to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
-        await peer_waits.check_fresh(cluster, cluster.node, cluster.gossip, cluster.clock)
+        await peer_waits.check_fresh(cluster)
     try:
-        index = await obtain.reserve(
-            to, _highest_free(cluster, cluster.clock, layout, network) if local else None
-        )
+        index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
         networks.by_id(cluster, network.id)
         if id_ in ctx.service_table and not replace:
             return False
@@ -342,7 +339,7 @@ async def _write_new(
     finally:
         cluster.usage.unreserve(to.endpoint)
     if grants and _lost_create_race(cluster, item):
-        await release_address(cluster, cluster.writer, service)
+        await release_address(cluster, service)
     space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
     return True
 
@@ -352,13 +349,13 @@ def _lost_create_race(tables: Tables, item: Item) -> bool:
     return records.ended(item, tables.store.get(item.kind, item.id)) is not None
 
 
-def _highest_free(tables: Tables, clock: Clock, layout: Layout, network: Item) -> int | None:
+def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
     """Return the index of a bridge network's highest free address, for a new service.
 
     After a downgrade, an earlier version of meshd considers the service's address free. But that version
     assigns the highest address last, so a clash is unlikely.
     """
-    use, now = tables.usage.of(network.id), clock.now()
+    use, now = cluster.usage.of(network.id), cluster.clock.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.is_cooling_down(index, now)

@@ -15,30 +15,28 @@ from meshd.features.networks import networks
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.cni.config import Config
 from meshd.runtimes.cni.records import CniCall
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
+from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.devices import inside
 
 
-def unclaimed(tables: Tables, locks: Locks, config: Config) -> list[EndpointId]:
+def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
     """List the adopted endpoints that may be on the network named in ``config``.
 
     An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
     """
-    endpoints, attachments = tables.endpoints, tables.attachments
+    endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_
         # This set includes every adopted endpoint, and is faster to scan than all endpoints.
-        for id_ in locks.left
+        for id_ in cluster.locks.left
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
     if not adopted:
         return []
     try:
-        meant = {networks.resolve(tables, config.network).id}
+        meant = {networks.resolve(cluster, config.network).id}
     except MeshdError:
-        meant = {*networks.nameless(tables)}
+        meant = {*networks.nameless(cluster)}
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
 
 
@@ -56,9 +54,7 @@ async def in_use_since_start(ctx: EndpointContext) -> set[EndpointId]:
     return {id_ for id_, at in same.items() if at.host_if not in ended}
 
 
-async def claim(
-    tables: Tables, writer: RecordWriter, locks: Locks, call: CniCall, config: Config, owner: str, path: str
-) -> None:
+async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
     """If the container's interface belongs to an adopted endpoint, record ``owner`` as its owner.
 
     An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
@@ -66,11 +62,11 @@ async def claim(
     """
     seen = inside.parse_state(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
-    for id_ in unclaimed(tables, locks, config):
-        endpoint, item = tables.endpoints[id_], tables.store.get(Kind.ATTACHMENT, id_)
+    for id_ in unclaimed(cluster, config):
+        endpoint, item = cluster.endpoints[id_], cluster.store.get(Kind.ATTACHMENT, id_)
         if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):
             claimed = msgspec.structs.replace(
-                tables.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
+                cluster.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
             )
-            await writer.commit([next_version(tables, writer, item, claimed)])
+            await cluster.writer.commit([next_version(cluster, item, claimed)])
             return

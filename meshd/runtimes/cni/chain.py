@@ -9,8 +9,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.tasks import Tasks
+from meshd.system.agent.cluster import Cluster
 
 CONF_DIRS = ("/etc/cni/net.d", "/opt/cni/config")  # the defaults of most runtimes, and of Nomad
 CHAIN_S = 3.0  # how long the following plugins may take
@@ -25,7 +24,7 @@ class _List(msgspec.Struct, frozen=True):
     plugins: tuple[_Plugin, ...] = ()
 
 
-async def exempt_for_bandwidth(reconciler: Reconciler, tasks: Tasks, configuration: str, port: str) -> None:
+async def exempt_for_bandwidth(cluster: Cluster, configuration: str, port: str) -> None:
     """Keep tc filters off a new bridge port for a moment, if the ``bandwidth`` plugin may run next."""
 
     async def resume() -> None:
@@ -33,13 +32,13 @@ async def exempt_for_bandwidth(reconciler: Reconciler, tasks: Tasks, configurati
             await trio.sleep(CHAIN_S)
         finally:
             with trio.CancelScope(shield=True):
-                await reconciler.exempt_from_barrier(port, False)
+                await cluster.reconciler.exempt_from_barrier(port, False)
 
-    if reconciler.filters_ports and await trio.to_thread.run_sync(may_use_bandwidth, configuration):
+    if cluster.reconciler.filters_ports and await trio.to_thread.run_sync(may_use_bandwidth, configuration):
         try:
-            await reconciler.exempt_from_barrier(port, True)
+            await cluster.reconciler.exempt_from_barrier(port, True)
         finally:
-            tasks.background(resume)
+            cluster.tasks.background(resume)
 
 
 def may_use_bandwidth(configuration: str) -> bool:

@@ -41,13 +41,9 @@ from meshd.runtimes.cni.records import CniCall
 from meshd.runtimes.cni.requester import requester
 from meshd.runtimes.cni.result import Configured, Interface, parse_result, previous_result, result
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 from meshd.system.http.exchange import Request, Response, audit
 from meshd.system.kernel.devices import inside
-from meshd.system.kernel.namespace import Namespace
 
 _log = structlog.get_logger("meshd.cni")
 
@@ -208,9 +204,7 @@ def _netns_path(call: CniCall) -> str:
     return path[:NETNS_PATH_MAX] if path.startswith("/") else ""
 
 
-async def _find_or_claim(
-    tables: Tables, writer: RecordWriter, locks: Locks, call: CniCall, config: Config
-) -> EndpointId | None:
+async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
     """Return the endpoint that a CNI call refers to, or None.
 
     If the endpoint's record was rebuilt after state loss, it lacks the container id. The endpoint is then
@@ -218,9 +212,9 @@ async def _find_or_claim(
     (disk).
     """
     owner = owner_of(call, config)
-    if call.link and find(tables, owner) is None:
-        await adopted.claim(tables, writer, locks, call, config, str(owner), _netns_path(call))
-    return find(tables, owner)
+    if call.link and find(cluster, owner) is None:
+        await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
+    return find(cluster, owner)
 
 
 # --- ADD ------------------------------------------------------------------------------------------------
@@ -236,9 +230,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     seen = inside.parse_state(call.link, call.addresses, call.routes)
     await inherited.refresh(cluster, [*cluster.attachments.of_owner(str(owner))])
     there = find(cluster, owner)
-    if there is not None and not await _is_here(
-        cluster, cluster.reconciler, cluster.kernel, there, seen, call.cookie
-    ):
+    if there is not None and not await _is_here(cluster, there, seen, call.cookie):
         # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
         # interrupted before it moved the interface into the container.
         await detach(ctx.endpoint_ctx, there)
@@ -246,7 +238,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     if there is None and seen.ifindex:
         async with cluster.locks.interface_lock((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
-                await clear_strays(cluster, cluster.reconciler, cluster.kernel, call.pid, owner.ifname)
+                await clear_strays(cluster, call.pid, owner.ifname)
         if call.turn == 1:
             return records.recheck()
         what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
@@ -282,9 +274,7 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
         await ports.take_over(cluster, found.id, siblings, requested)
         if asked.netavark is None:
-            await chain.exempt_for_bandwidth(
-                cluster.reconciler, cluster.tasks, config.name, found.attachment.host_if
-            )
+            await chain.exempt_for_bandwidth(cluster, config.name, found.attachment.host_if)
         steps, given = _configuration_steps(cluster, ctx.resolver, call, found, seen, asked, former_ways)
         return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:
@@ -327,21 +317,14 @@ def _check_network(network: Network, asked: AddRequest) -> None:
         raise CniRefusal(Code.INVALID, what, "use a network that was created with --ipv6")
 
 
-async def _is_here(
-    tables: Tables,
-    reconciler: Reconciler,
-    kernel: Namespace,
-    id_: EndpointId,
-    seen: inside.ContainerState,
-    cookie: int,
-) -> bool:
+async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
     """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
-    endpoint, attachment = tables.endpoints.get(id_), tables.attachments[id_]
-    if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, tables.boot_id):
+    endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
+    if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
         return False
     if seen.ifindex:
         return seen.mac == endpoint.mac
-    return bool(await reconciler.in_kernel_thread(kernel.links_exist, [attachment.peer_if]))
+    return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
 def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
@@ -420,7 +403,7 @@ def _configuration_steps(
 # --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster, owner = ctx.cluster, owner_of(call, config)
-    id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
+    id_ = await _find_or_claim(cluster, call, config)
     if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.
         kept = _kept_labels(cluster.settings, owner)
@@ -433,7 +416,7 @@ async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             cookie = cluster.attachments[id_].netns_cookie
             await ports.transfer(cluster, id_, _siblings(cluster, owner, cookie))
         await detach_ahead(ctx.endpoint_ctx, id_)
-    elif call.turn == 1 and adopted.unclaimed(cluster, cluster.locks, config):
+    elif call.turn == 1 and adopted.unclaimed(cluster, config):
         return records.recheck()
     return records.done()
 
@@ -476,7 +459,7 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     await cluster.reconciler.settled()
-    id_ = await _find_or_claim(cluster, cluster.writer, cluster.locks, call, config)
+    id_ = await _find_or_claim(cluster, call, config)
     if id_ is None or id_ not in cluster.endpoints:
         place = owner.container, owner.ifname
         other = next(

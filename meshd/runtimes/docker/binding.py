@@ -42,7 +42,6 @@ from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
 
 
 def owner(docker_network: str, docker_endpoint: str = "") -> str:
@@ -236,21 +235,21 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
         return item
 
 
-async def bind_again(tables: Tables, writer: RecordWriter, docker_id: str, ip: str) -> None:
+async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
     """Rebuild the lost record of a Docker network, if exactly one network contains the address ``ip``.
 
     Raises BadRequest, Unavailable (disk).
     """
-    if not ip or binding_of(tables, docker_id) is not None:
+    if not ip or binding_of(cluster, docker_id) is not None:
         return
     address = parse_address(ip)
     found = [
         DockerNetwork(docker_id, id_, facts.name, facts.subnets)
-        for id_, facts in tables.networks.items()
+        for id_, facts in cluster.networks.items()
         if any(address in ipaddress.ip_network(subnet.cidr) for subnet in facts.subnets)
     ]
     if len(found) == 1:
-        await writer.commit([Item(*_key(docker_id), Version(0, 0, tables.me), found[0])])
+        await cluster.writer.commit([Item(*_key(docker_id), Version(0, 0, cluster.me), found[0])])
 
 
 def existing_network(tables: Tables, docker_id: str) -> Item | None:

@@ -79,7 +79,7 @@ class ContainerNames:
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = Requesters(cluster, endpoint_ctx, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
-        self._reply_routes = ReplyRoutes(cluster, cluster.alarms, service_table, self._add_routes)
+        self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
 

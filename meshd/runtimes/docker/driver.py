@@ -118,7 +118,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     cluster = ctx.cluster
     given = ask.Interface or cnm.Addresses()
     await docker.bind_again(
-        cluster, cluster.writer, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
+        cluster, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
     )
     network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
     layout = Layout.of(network)
@@ -273,9 +273,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
-    await amend.attachment(
-        cluster, cluster.writer, cluster.locks, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey
-    )
+    await amend.attachment(cluster, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey)
     await ctx.dns_proxies.prepare(ask.SandboxKey)
     await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile

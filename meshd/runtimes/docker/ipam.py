@@ -200,10 +200,7 @@ async def _detach_stale_holder(endpoint_ctx: EndpointContext, item: Item, ip: by
     for id_ in endpoints_with_address(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
-            await release_vanished(
-                endpoint_ctx,
-                await with_dead_container(cluster, cluster.reconciler, cluster.kernel, cluster.locks, [id_]),
-            )
+            await release_vanished(endpoint_ctx, await with_dead_container(cluster, [id_]))
         if attachment is None or not attachment.owner.startswith(f"{OWNER}/"):
             continue
         link = attachment.host_if

@@ -77,13 +77,7 @@ class Requesters:
         # The container's last endpoint still exists if meshd was down when the container stopped.
         await release_vanished(
             self._endpoint_ctx,
-            await with_dead_container(
-                cluster,
-                cluster.reconciler,
-                cluster.kernel,
-                cluster.locks,
-                cluster.attachments.of_container(container),
-            ),
+            await with_dead_container(cluster, cluster.attachments.of_container(container)),
         )
         return Requester(container, formers.of(network, container, DOCKER_IFNAME))
 
@@ -206,7 +200,7 @@ class Requesters:
                 automatic = attachment.container is not None and attachment.container.automatic
                 actual = msgspec.structs.replace(container, automatic=automatic)
                 with contextlib.suppress(MeshdError):  # a full disk has its own alarm
-                    await amend.attachment(cluster, cluster.writer, cluster.locks, id_, container=actual)
+                    await amend.attachment(cluster, id_, container=actual)
 
     async def _find_installation(self) -> None:
         words = await self._ask("installation")

@@ -185,7 +185,7 @@ class PodEnforcer:
         cluster = self._cluster
         for id_ in [id_ for id_, each in cluster.attachments.items() if each.pod_labels]:
             if endpoint := cluster.endpoints.get(id_):
-                await labels.relabel(cluster, cluster.writer, cluster.locks, id_, LocalPod(endpoint.pod_uid))
+                await labels.relabel(cluster, id_, LocalPod(endpoint.pod_uid))
 
     @cached_property
     def _saved(self) -> SavedRules:
@@ -276,7 +276,7 @@ class PodEnforcer:
             try:
                 for id_ in pods.local_endpoints(key):
                     if pods.rules and (pod := pods.rules.pods.get(key)):
-                        await labels.relabel(cluster, cluster.writer, cluster.locks, id_, pod)
+                        await labels.relabel(cluster, id_, pod)
             except Unavailable:
                 self._relabel.add(key)
                 raise

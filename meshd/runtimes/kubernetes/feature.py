@@ -48,5 +48,5 @@ class KubernetesFeature(Feature):
                 Job(partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing),
             ],
             queries=[QUERY.answered_by(self.verdicts.answer)],
-            checks=[partial(health.findings, cluster, cluster.alarms, enforcer)],
+            checks=[partial(health.findings, cluster, enforcer)],
         )

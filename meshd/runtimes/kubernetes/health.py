@@ -13,10 +13,8 @@ from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.model import text_first
 from meshd.runtimes.kubernetes import labels
 from meshd.runtimes.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, PodEnforcer
-from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import OK, WARN, Finding
-from meshd.system.agent.tables import Tables
 
 CHECK = "Kubernetes NetworkPolicy"
 STALE = AlarmKind("networkpolicy-stale", check=CHECK)
@@ -59,14 +57,14 @@ def state(enforcer: PodEnforcer) -> NetworkPolicyShape:
     )
 
 
-def findings(tables: Tables, alarms: Alarms, enforcer: PodEnforcer) -> Iterator[Finding]:
+def findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding]:
     """Say whether policies are enforced, if there is a pod network. Alarms report all faults."""
     now = state(enforcer)
     if now.enforcing:
-        if not any(alarm.kind.check == CHECK for alarm in alarms.active()):
+        if not any(alarm.kind.check == CHECK for alarm in cluster.alarms.active()):
             detail = f"enforced: {now.isolated} of this node's {now.pods} pods are isolated"
             yield Finding(CHECK, WARN if now.problem else OK, now.problem or detail)
-    elif any(is_kubernetes(each) and not each.removing for each in tables.networks.values()):
+    elif any(is_kubernetes(each) and not each.removing for each in cluster.networks.values()):
         detail = (
             "NetworkPolicy objects are not enforced for this node's pods; "
             "to change that, see meshctl kubernetes setup --help"

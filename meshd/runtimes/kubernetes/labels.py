@@ -10,9 +10,7 @@ from meshd.core.state.labels import Labels
 from meshd.features.endpoints.records import next_version, own_item
 from meshd.model import Attachment, Endpoint, EndpointId, Kind
 from meshd.runtimes.kubernetes.protocol import LocalPod
-from meshd.system.agent.locks import Locks
-from meshd.system.agent.tables import Tables
-from meshd.system.agent.writer import RecordWriter
+from meshd.system.agent.cluster import Cluster
 
 
 class Combined(NamedTuple):
@@ -47,10 +45,10 @@ def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Comb
     return combine(given, pod.labels)
 
 
-async def relabel(tables: Tables, writer: RecordWriter, locks: Locks, id_: EndpointId, pod: LocalPod) -> None:
+async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
-    async with locks.endpoint_lock(id_):
-        first, second = own_item(tables, id_), tables.store.get(Kind.ATTACHMENT, id_)
+    async with cluster.locks.endpoint_lock(id_):
+        first, second = own_item(cluster, id_), cluster.store.get(Kind.ATTACHMENT, id_)
         if not (
             first and isinstance(first.body, Endpoint) and second and isinstance(second.body, Attachment)
         ):
@@ -62,7 +60,5 @@ async def relabel(tables: Tables, writer: RecordWriter, locks: Locks, id_: Endpo
             (first, msgspec.structs.replace(first.body, labels=combined.labels, pod_uid=pod.uid)),
             (second, msgspec.structs.replace(second.body, pod_labels=combined.copied)),
         )
-        if changed := [
-            next_version(tables, writer, item, body) for item, body in bodies if body != item.body
-        ]:
-            await writer.commit(changed)
+        if changed := [next_version(cluster, item, body) for item, body in bodies if body != item.body]:
+            await cluster.writer.commit(changed)

@@ -39,7 +39,7 @@ def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself
     one, two, three = World(3).hosts
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], draining=True)
     del one.hosts[three.me]
-    assert [(member.name, member.draining) for member in host_views.members(one, one.node, one.clock)] == [
+    assert [(member.name, member.draining) for member in host_views.members(one)] == [
         ("host1", False),
         ("host2", True),
         ("host3", False),
@@ -88,7 +88,7 @@ def test_members_are_shown_by_name_with_what_was_measured():
     one.node.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
     assert [
         (m.name, m.last_seen_s, m.path_mtu, m.degraded, m.restarting, m.forgotten, m.gone)
-        for m in host_views.members(one, one.node, one.clock)
+        for m in host_views.members(one)
     ] == [
         ("host1", 0, None, False, False, False, False),
         ("host2", 60, None, False, False, False, False),

@@ -5,18 +5,17 @@ import errno
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.model import text_first
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.cluster import Cluster
 
 NO_BARRIER = AlarmKind("policy-barrier", check="policy")
 NAMED_MAX = 5
 
 
-def update_alarm(reconciler: Reconciler, alarms: Alarms) -> None:
+def update_alarm(cluster: Cluster) -> None:
     """Raise the alarm policy-barrier while a tc filter cannot be written."""
-    refused = {slot.device: error for slot, error in sorted(reconciler.refused_filters().items())}
+    refused = {slot.device: error for slot, error in sorted(cluster.reconciler.refused_filters().items())}
     if not refused:
-        alarms.update(NO_BARRIER, None)
+        cluster.alarms.update(NO_BARRIER, None)
         return
     error = next(iter(refused.values()))
     summary = (
@@ -29,4 +28,4 @@ def update_alarm(reconciler: Reconciler, alarms: Alarms) -> None:
         alarm = NO_BARRIER(summary, hint, remedy="; ".join([*commands][:NAMED_MAX]))
     else:
         alarm = NO_BARRIER(summary, "use a kernel that has the modules sch_ingress and cls_bpf")
-    alarms.update(NO_BARRIER, alarm)
+    cluster.alarms.update(NO_BARRIER, alarm)

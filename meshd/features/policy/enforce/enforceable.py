@@ -10,7 +10,6 @@ from meshd.features.policy.model.records import Policies
 from meshd.features.policy.model.requests import POSES
 from meshd.model import EndpointId, Network, NetworkId, text_first, text_id
 from meshd.system.agent import minimum_version
-from meshd.system.agent.alarms import Alarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
@@ -54,15 +53,15 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
     return sorted(id_ for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
 
-def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
+def update_alarms(cluster: Cluster, policies: Policies) -> None:
     """Raise an alarm if a local endpoint that forwards packets undermines isolation."""
     isolated = [
-        id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in tables.networks
+        id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
     ]
-    found = {id_: tables.endpoints[id_] for network in isolated for id_ in _forwarders(tables, network)}
+    found = {id_: cluster.endpoints[id_] for network in isolated for id_ in _forwarders(cluster, network)}
     names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
     detach = [
-        shell.meshctl("detach", tables.networks.display_name(each.network), "--endpoint", text_id(id_))
+        shell.meshctl("detach", cluster.networks.display_name(each.network), "--endpoint", text_id(id_))
         for id_, each in found.items()
     ]
     alarm = FORWARDER(
@@ -70,4 +69,4 @@ def update_alarms(tables: Tables, alarms: Alarms, policies: Policies) -> None:
         "move routers and VPN gateways to a network without a policy; to detach them",
         remedy="; ".join(detach[:NAMED_MAX]),
     )
-    alarms.update(FORWARDER, alarm if found else None)
+    cluster.alarms.update(FORWARDER, alarm if found else None)

@@ -19,8 +19,7 @@ from meshd.core.plan.source_routing import Way, has_default_route, source_routes
 from meshd.features.endpoints.interface import gateways_of
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, text_first
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 NO_REPLY_ROUTE = AlarmKind("reply-route", check="services")
 RETRY_S = 2.0
@@ -43,8 +42,9 @@ class _Interface:
 class ReplyRoutes:
     """Adds source routing to the local containers that need it, and reports those where that fails."""
 
-    def __init__(self, tables: Tables, alarms: Alarms, table: ServiceTable, install: Install) -> None:
-        self._tables, self._alarms, self._table, self._install = tables, alarms, table, install
+    def __init__(self, cluster: Cluster, table: ServiceTable, install: Install) -> None:
+        self._cluster = cluster
+        self._table, self._install = table, install
         self._interfaces: dict[EndpointId, _Interface] = {}
         self._changed = trio.Event()
         table.listeners.append(lambda _: self._changed.set())
@@ -53,8 +53,8 @@ class ReplyRoutes:
         """Note that a container's default route may have moved. ``networks`` counts other drivers' too."""
         for id_ in endpoints:
             self._interfaces.pop(id_, None)
-            endpoint = self._tables.endpoints.get(id_)
-            network = self._tables.networks.get(endpoint.network) if endpoint else None
+            endpoint = self._cluster.endpoints.get(id_)
+            network = self._cluster.networks.get(endpoint.network) if endpoint else None
             if network is not None and (networks > 1 or not has_default_route(network)):
                 self._interfaces[id_] = _Interface(namespace)
         self._changed.set()
@@ -71,7 +71,7 @@ class ReplyRoutes:
         """Install the missing rules, and update the alarm. Return False if anything must be tried again."""
         done, errors = True, {}
         for id_, interface in [*self._interfaces.items()]:
-            if (endpoint := self._tables.endpoints.get(id_)) is None:
+            if (endpoint := self._cluster.endpoints.get(id_)) is None:
                 self._interfaces.pop(id_, None)
             elif (ways := self._ways(id_)) and ways != interface.installed:
                 if error := await self._install(interface.namespace, ways):
@@ -87,7 +87,7 @@ class ReplyRoutes:
             "see journalctl -u 'meshd-docker-names*', and run",
             remedy="systemctl restart meshd-docker-names.socket",
         )
-        self._alarms.update(NO_REPLY_ROUTE, alarm if errors else None)
+        self._cluster.alarms.update(NO_REPLY_ROUTE, alarm if errors else None)
         return done
 
     def _ways(self, id_: EndpointId) -> list[Way]:
@@ -100,8 +100,8 @@ class ReplyRoutes:
         ]
         if not ports:
             return []
-        endpoint = self._tables.endpoints[id_]
-        network = self._tables.networks[endpoint.network]
+        endpoint = self._cluster.endpoints[id_]
+        network = self._cluster.networks[endpoint.network]
         udp = [(each.target, each.target + each.size - 1) for each in ports if each.protocol == "udp"]
         # The routing table's number comes from the interface's name, which Docker does not reveal.
         named = replace(endpoint, ifname=network.name)

@@ -65,9 +65,7 @@ class DeclaredServices:
         async with self._lock:
             self._scheduled = False
             self._retry |= self._declarations.take_changed()
-            if not self._retry or not state_is_current(
-                self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock
-            ):
+            if not self._retry or not state_is_current(self._cluster):
                 return
             # Existing services come first, because they may give up a host port that a new service needs.
             for id_ in sorted(self._retry, key=lambda id_: (id_ not in self._table, id_)):

@@ -17,8 +17,7 @@ from meshd.features.services.compose.declarations import is_running
 from meshd.features.services.model.labelspec import LABEL
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.model import Endpoint, NetworkId, text_first
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 SHARED_NAME = AlarmKind("compose-projects", check="services")
 NAMED_MAX = 5  # limit on the projects, and on the further names, that the alarm lists
@@ -36,9 +35,8 @@ class _Claim(NamedTuple):
 class Projects:
     """Finds the names that lead to containers of more than one Compose project."""
 
-    def __init__(self, tables: Tables, alarms: Alarms, table: ServiceTable) -> None:
-        self._tables = tables
-        self._alarms = alarms
+    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+        self._cluster = cluster
         self._table = table
         # Names are keyed by the id that a service of that name has or would have.
         self._claims: dict[ServiceId, Counter[_Claim]] = {}
@@ -68,9 +66,9 @@ class Projects:
                 and len(projects := {each.project for each in claims}) > 1
             ):
                 network, name, *_ = claims[0]
-                self._shared[id_] = f"{self._tables.networks.display_name(network)}/{name}", sorted(projects)
+                self._shared[id_] = f"{self._cluster.networks.display_name(network)}/{name}", sorted(projects)
             await trio.lowlevel.checkpoint()
-        self._alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
+        self._cluster.alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
 
     def _claimants(self, id_: ServiceId) -> list[_Claim]:
         service = self._table.get(id_)

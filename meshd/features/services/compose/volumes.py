@@ -12,8 +12,7 @@ from meshd.core.state.labels import CONTAINER_PREFIX
 from meshd.core.state.store import Change
 from meshd.features.services.compose.declarations import is_running, owner_of
 from meshd.model import Endpoint, EndpointId, NetworkId, text_first
-from meshd.system.agent.alarms import Alarms
-from meshd.system.agent.tables import Tables
+from meshd.system.agent.cluster import Cluster
 
 SPLIT_DATA = AlarmKind("compose-volumes", check="services")
 PER_HOST = "volumes=per-host"  # the endpoint label that says that each host is meant to have its own data
@@ -36,8 +35,8 @@ def holds_data(path: str, *, bind: bool) -> bool:
 class Volumes:
     """Finds the Compose services whose containers have volumes on more than one host."""
 
-    def __init__(self, tables: Tables, alarms: Alarms) -> None:
-        self._tables, self._alarms = tables, alarms
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
         self._containers: dict[_Key, dict[EndpointId, Endpoint]] = {}
         self._due: set[_Key] = set()
         self._split: set[_Key] = set()
@@ -61,12 +60,12 @@ class Volumes:
                 self._split.add(key)
             elif not hosts:
                 del self._containers[key]
-        self._alarms.update(SPLIT_DATA, self._alarm() if self._split else None)
+        self._cluster.alarms.update(SPLIT_DATA, self._alarm() if self._split else None)
 
     def _alarm(self) -> Alarm:
         owner, *others = sorted({owner for owner, _ in self._split})
         containers = self._containers[min(self._split)].values()
-        hosts = sorted(map(self._tables.host_name, {each.host for each in containers}))
+        hosts = sorted(map(self._cluster.host_name, {each.host for each in containers}))
         summary = (
             f"the Compose service {owner} runs on {text_first(hosts, NAMED_MAX)} with a volume at "
             f"{min(each.volume for each in containers)!r}, so its callers may get different data"

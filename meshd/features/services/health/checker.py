@@ -221,7 +221,7 @@ class Checker:
 
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be retried."""
-        if not state_is_current(self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock):
+        if not state_is_current(self._cluster):
             # This host's records may be outdated, for example after a restore from a backup. Writing an
             # update could then bring a deleted endpoint back.
             return False

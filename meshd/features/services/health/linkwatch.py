@@ -78,7 +78,7 @@ class LinkWatch:
         return not failed
 
     async def _write(self, id_: EndpointId, link: Link, failed: list[EndpointId]) -> None:
-        if not state_is_current(self._cluster, self._cluster.node, self._cluster.alarms, self._cluster.clock):
+        if not state_is_current(self._cluster):
             failed.append(id_)
             return
         try:

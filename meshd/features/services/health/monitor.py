@@ -8,7 +8,6 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.core.node import Node
 from meshd.core.state import checkresults, readiness
 from meshd.core.state.checkresults import Result
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -16,10 +15,8 @@ from meshd.core.state.store import Change
 from meshd.features.services.health.debounce import FaultHistory
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
 from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import endpoint_fields
-from meshd.system.agent.events import EventBus
-from meshd.system.agent.tables import Tables
 
 NO_BACKENDS = AlarmKind("no-backends", check="services")
 LOST_BACKENDS = AlarmKind("lost-backends", check="services")
@@ -73,13 +70,8 @@ class _Faults:
 class Monitor:
     """Counts each service's backends by state, and reports changes as events and alarms."""
 
-    def __init__(
-        self, tables: Tables, node: Node, alarms: Alarms, events: EventBus, table: ServiceTable
-    ) -> None:
-        self._tables = tables
-        self._node = node
-        self._alarms = alarms
-        self._events = events
+    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+        self._cluster = cluster
         self._table = table
         self._counts: dict[ServiceId, Counter[str]] = {}
         self._faults: dict[ServiceId, _Faults] = {}  # only for services that had a fault recently
@@ -123,13 +115,15 @@ class Monitor:
             self._faults[id_] = faults
         if is_known and was_down != faults.is_down:
             fields = self._fields(id_, service)
-            self._events.publish("service-down" if faults.is_down else "service-up", **fields)
+            self._cluster.events.publish("service-down" if faults.is_down else "service-up", **fields)
 
     def _at_other_sites(self, service: Service) -> frozenset[HostId]:
         """Return the hosts that a service's network cannot reach from here. Their own site reports faults."""
-        network = self._tables.networks.get(service.network)
+        network = self._cluster.networks.get(service.network)
         return (
-            frozenset() if network is None or is_encrypted(network) else self._node.routes.topology.indirect
+            frozenset()
+            if network is None or is_encrypted(network)
+            else self._cluster.node.routes.topology.indirect
         )
 
     def _update_alarms(self) -> None:
@@ -146,16 +140,16 @@ class Monitor:
                 partial[name] = faults.lost, self._counts[id_].total()
         self._report_down(sorted(down), "")
         self._report_down(sorted(flapping), "repeatedly")
-        self._alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
+        self._cluster.alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
 
     def _report_down(self, names: Sequence[str], how: str) -> None:
         if not names:
-            self._alarms.clear(NO_BACKENDS, how)
+            self._cluster.alarms.clear(NO_BACKENDS, how)
             return
         noun, verb = ("services", "have") if names[1:] else ("service", "has")
         summary = " ".join(filter(None, (noun, text_first(names, NAMED_MAX), how, verb, "no ready backend")))
         remedy = shell.meshctl("service", "inspect", names[0])
-        self._alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
+        self._cluster.alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
 
     def backends(self) -> dict[tuple[str, str, str], int]:
         """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""
@@ -171,7 +165,7 @@ class Monitor:
         service = change.body or change.former
         if not isinstance(service, Service) or change.body == change.former:
             return
-        events, fields = self._events, self._fields(change.key.id, service)
+        events, fields = self._cluster.events, self._fields(change.key.id, service)
         if change.body is None:
             events.publish("service-removed", **fields)
         else:
@@ -183,11 +177,11 @@ class Monitor:
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
             state, reason = readiness.overall(after)
             if state != readiness.overall(before).state:
-                fields = endpoint_fields(self._tables, change.key.id, after)
-                self._events.publish("endpoint-readiness", **fields, state=state, reason=reason)
+                fields = endpoint_fields(self._cluster, change.key.id, after)
+                self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
     def _names(self, service: Service) -> tuple[str, str]:
-        return self._tables.networks.display_name(service.network) or text_id(service.network), service.name
+        return self._cluster.networks.display_name(service.network) or text_id(service.network), service.name
 
     def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
         network, name = self._names(service)

@@ -175,7 +175,7 @@ async def test_grant_is_confirmed_only_if_uncontested_before_and_after_the_disk_
     three.writer.on_disk = on_disk
     if meanwhile == "doubt ends":
         three.alarms.report(ROLLED_BACK("state lost"))
-    await answers.confirm_grants(three, three.writer, three.peers, three.alarms, two.me, Hold((grant.id,)))
+    await answers.confirm_grants(three, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
 
@@ -189,9 +189,7 @@ async def test_confirmation_lists_all_known_grants_and_each_networks_successors(
         keys.append(first.id)
         namings.add(naming.id)
     three.writer.on_disk = trio.lowlevel.checkpoint
-    await answers.confirm_grants(
-        three, three.writer, three.peers, three.alarms, two.me, Hold((b"?" * 16, *keys))
-    )
+    await answers.confirm_grants(three, two.me, Hold((b"?" * 16, *keys)))
     ((_, (*along, word)),) = three.said
     assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
 

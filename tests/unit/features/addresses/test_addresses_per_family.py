@@ -183,9 +183,7 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
     world = World(3, GrantRequests=Asks)
     await blue(world.hosts[0])
     go(world, world.hosts[0], Rank.FAILED)
-    await forget(
-        world.hosts[1], world.hosts[1].writer, world.hosts[1].clock, ForgetRequest("host1", fenced=True)
-    )
+    await forget(world.hosts[1], ForgetRequest("host1", fenced=True))
     for host in world.hosts[1:]:
         await take_over(host)
     for number, host in enumerate(world.hosts[1:], 16):
@@ -338,7 +336,7 @@ class Trial:
         go(self.world, host, Rank.FAILED)
         self.live = {id_: found for id_, found in self.live.items() if found[0] is not host}
         side = self.side(self.rng.choice(self.up))
-        await forget(side[0], side[0].writer, side[0].clock, ForgetRequest(host.name, fenced=True))
+        await forget(side[0], ForgetRequest(host.name, fenced=True))
         self.heal(side)
         for _ in range(2):
             for other in side:

@@ -139,7 +139,7 @@ async def test_only_who_asks_for_just_that_index_has_it_split():
 
 async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     (one,) = blue(1, V4, V6)
-    await write_root(one, one.writer, NET)
+    await write_root(one, NET)
     commit, written, told = one.writer.commit, trio.Event(), []
 
     async def slowly(items):
@@ -173,7 +173,7 @@ async def test_no_single_address_is_given_before_the_creator_is_known():
         await reserve_single(recipient(one), FAR)
     assert caught.value.hint == "retry once this host has synced with the other hosts"
     with pytest.raises(Unavailable, match="which host created the network"):
-        await write_root(one, one.writer, NET)
+        await write_root(one, NET)
 
 
 async def test_a_creator_that_is_away_is_named_and_not_asked():

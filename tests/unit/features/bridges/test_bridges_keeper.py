@@ -37,7 +37,7 @@ async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
     await keeper.check_ports()
     assert (
         site.kernel.moves,
-        await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel),
+        await bridgekeep.findings(site.cluster),
     ) == ([], [])
 
 
@@ -67,7 +67,7 @@ async def test_a_card_that_another_bridge_has_is_left_there(site, autojump_clock
     await keeper.check_ports()
     assert site.kernel.moves == []
     assert "moved it to virbr0" in site.cluster.alarms["bridge-port eth0"]
-    (finding,) = await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
+    (finding,) = await bridgekeep.findings(site.cluster)
     assert (finding.object, finding.what) == ("port", "dev eth0 master br0")
     site.kernel.nics["eth0"] = eth0
     await keeper.check_ports()
@@ -174,7 +174,7 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     await site.add("eth1")
     await ports.confirm(site.cluster)
     site.change("eth1", master="")
-    assert await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel) == [
+    assert await bridgekeep.findings(site.cluster) == [
         Finding("port", "dev eth1 master br0", "eth1 is currently not a port of bridge br0")
     ]
     site.cluster.disk.full = True
@@ -267,10 +267,7 @@ async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(
     await ports.confirm(site.cluster)
     for nic in ("eth0", "eth1"):
         site.change(nic, master="")
-    assert [
-        each.what
-        for each in await bridgekeep.findings(site.cluster, site.cluster.reconciler, site.cluster.kernel)
-    ] == [
+    assert [each.what for each in await bridgekeep.findings(site.cluster)] == [
         "dev eth0 master br0",
         "dev eth1 master br1",
     ]

@@ -92,5 +92,5 @@ async def test_a_removed_services_address_is_not_the_first_to_be_reused_after_a_
     await manage.remove(one.features.services.ctx, "api")
     one.usage.of(service.network).released.clear()
     (tombstone,) = one.store.all(Kind.SERVICE)
-    manage.index_address(one, one.clock, Change(tombstone.key, tombstone, None))
+    manage.index_address(one, Change(tombstone.key, tombstone, None))
     assert (await create(one)).ips != service.ips

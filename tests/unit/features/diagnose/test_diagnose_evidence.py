@@ -150,13 +150,13 @@ async def test_packets_between_hosts_are_watched_at_their_receivers_port():
     def between_hosts(asked):
         return {
             name: flow
-            for name, flow in evidence.flows(one, one.settings, one.node, asked).items()
+            for name, flow in evidence.flows(one, asked).items()
             if name.startswith(("gossip", "sealed"))
         }
 
     assert between_hosts(asked) == gossip | sealed
     assert between_hosts(replace(asked, network="")) == gossip
-    assert evidence.flows(one, one.settings, one.node, replace(asked, ends=(asked.ends[0], web))) == {}
+    assert evidence.flows(one, replace(asked, ends=(asked.ends[0], web))) == {}
     for host, facts in both.items():
         one.hosts = {host: facts}
         assert between_hosts(asked) == gossip

@@ -270,9 +270,9 @@ async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_
 async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released(host, autojump_clock):
     web = await lose_network(host)
     async with host.up() as cluster:
-        await binding.bind_again(cluster, cluster.writer, "d0c", "10.9.0.3")
+        await binding.bind_again(cluster, "d0c", "10.9.0.3")
         assert binding.binding_of(cluster, "d0c") is None
-        await binding.bind_again(cluster, cluster.writer, "d0c", "10.1.0.3")
+        await binding.bind_again(cluster, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
         abandoned = Abandoned(cluster.features.endpoints.ctx)
@@ -323,7 +323,7 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
         web = await host.run(cluster, "web")
         plugged = cluster.store.get(Kind.ATTACHMENT, web.id)
         joined = replace(web.attachment, owner=binding.owner("d0c", "earlier"), netns_path="docker:/x")
-        await cluster.writer.commit([next_version(cluster, cluster.writer, plugged, joined)])
+        await cluster.writer.commit([next_version(cluster, plugged, joined)])
         if in_backup:
             host.save()
     host.restore()

@@ -102,7 +102,7 @@ async def test_an_attach_tries_again_only_once(host):
 async def test_all_strays_are_deleted_and_no_endpoints_link(host):
     await attach(host, INSIDE)
     host.kernel.links |= dict.fromkeys(("mh00000001", "mh00000002"), PeerSpec("eth0", b"", 1450, 4711))
-    assert [await clear_strays(host, host.reconciler, host.kernel, 4711, "eth0") for _ in range(2)] == [
+    assert [await clear_strays(host, 4711, "eth0") for _ in range(2)] == [
         True,
         False,
     ]

@@ -78,7 +78,7 @@ async def test_an_id_whose_device_name_an_endpoint_on_the_lan_has_is_not_drawn_a
     other = bytes(16)
     drawn = iter([made.id[:4] + bytes(12), other])
     cluster.entropy = lambda size: next(drawn)
-    assert fresh_endpoint_id(cluster, cluster.entropy) == other
+    assert fresh_endpoint_id(cluster) == other
 
 
 @pytest.mark.parametrize(("driver", "mode"), [("ipvlan", "l2"), ("ipvlan", "l3"), ("macvlan", "passthru")])
@@ -384,19 +384,19 @@ async def test_a_vlan_sub_interface_is_made_again_with_its_parent_and_not_before
     devices.clear()
     cluster.kernel.links.clear()
     cluster.reconciler.lost = {made.id: WHY}
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert cluster.kernel.links == {}
     devices["eth0"] = msgspec.structs.replace(ETH, up=False)
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert cluster.kernel.links == {}, "a VLAN on what is down is down"
     devices["eth0"] = ETH
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert list(cluster.kernel.links) == ["eth0.10"]
     await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert list(cluster.kernel.links) == ["eth0.10"], "who lost it still wants it"
     await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.links == {}
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert cluster.kernel.links == {}, "nobody wants it"
 
 
@@ -555,7 +555,7 @@ async def test_a_parents_users_are_known_also_where_an_earlier_version_did_not_n
     del cluster.networks[other.id]
     if not noted:
         cluster.attachments[made.id] = replace(made.attachment, parent="")
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert [await lan.networks_on_parent(cluster, name) for name in ("eth0", "eth1")] == (
         [[], ["yard"]] if named else [["yard"], []]
     )
@@ -660,7 +660,7 @@ async def test_what_the_kernel_refuses_of_vlan_sub_interfaces_fails_neither_hous
     await make(cluster, parent="eth0.10")
     made = await attach(cluster, ask())
     cluster.kernel.lan.parent = refuse
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert await detach(cluster.features.endpoints.ctx, made.id)
 
 
@@ -692,7 +692,7 @@ async def test_a_card_that_is_gone_is_not_made_again_and_a_detach_from_one_lists
     await make(cluster, parent="eth0")
     made = await attach(cluster, ask())
     cluster.kernel.lan.devices, cluster.kernel.lan.vlans = {}, None
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     await detach(cluster.features.endpoints.ctx, made.id)
     assert cluster.kernel.lan.devices == cluster.kernel.links == {}
 

@@ -58,7 +58,7 @@ async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there
     cluster, _ = await attached(yard="eth0.10", lawn="eth1.11", barn="eth0.12", shed="eth0.13")
     fake = cluster.kernel.lan
     fake.devices = {name: fake.devices[name] for name in ("eth0", "eth0.10")}
-    await lan.restore_vlans(cluster, cluster.reconciler, cluster.kernel, cluster.locks)
+    await lan.restore_vlans(cluster)
     assert [*fake.devices] == ["eth0", "eth0.10", "eth0.12", "eth0.13"]
 
 

@@ -104,7 +104,7 @@ def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over()
 
 async def test_an_overflow_is_reported_until_the_limit_is_raised(monkeypatch):
     (host,) = World().hosts
-    watch, reported = NeighbourWatch(host, host.reconciler, host.kernel, host.alarms), []
+    watch, reported = NeighbourWatch(host), []
     for limit in ((1024, 0), (1024, 3), (1024, 3), (32768, 5), (32768, 5), (32768, 6)):
         monkeypatch.setattr(
             host.kernel, "neighbour_limits", lambda now=limit: {V4: NeighLimit(*now)}, raising=False

@@ -149,5 +149,5 @@ async def test_a_change_after_a_restore_never_repeats_a_version(here, autojump_c
     for _ in range(2):
         async with here.up() as cluster:
             item = cluster.store.get(Kind.ENDPOINT, adopted_id(cluster))
-            versions.add(next_version(cluster, cluster.writer, item, item.body).version)
+            versions.add(next_version(cluster, item, item.body).version)
     assert len(versions) == 2

@@ -252,7 +252,7 @@ async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
         Listener(UDP, (4,), None, 9004, 0),
     ]
     await attach(host, ask("9001:80"))
-    with reserved(host, host.locks, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
+    with reserved(host, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
         assert await chosen_ports(host, 80, 81, fixed=["9003:22"]) == {"9003:22/tcp", "9004-9005:80-81/tcp"}
 
 

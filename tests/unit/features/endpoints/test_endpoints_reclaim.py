@@ -186,9 +186,7 @@ async def test_neither_the_host_itself_nor_an_endpoint_that_is_not_here_counts_a
     await networks.create_network(host, NetworkRequest("blue", host_access=True))
     found = await attach(host, ask(7))
     host.kernel.links.clear()
-    assert await with_dead_container(
-        host, host.reconciler, host.kernel, host.locks, [*host.attachments, b"?" * 16]
-    ) == {found.id}
+    assert await with_dead_container(host, [*host.attachments, b"?" * 16]) == {found.id}
 
 
 async def test_a_full_network_makes_way_although_other_containers_run():
@@ -228,7 +226,7 @@ async def test_all_are_gone_whose_link_ended_or_whose_device_nobody_will_take():
     del host.kernel.links[ended.attachment.host_if]
     host.locks.left.add(left.id)
     host.locks.callers[killed.id] = NOBODYS_PID
-    assert await with_dead_container(host, host.reconciler, host.kernel, host.locks, host.attachments) == {
+    assert await with_dead_container(host, host.attachments) == {
         ended.id,
         left.id,
         killed.id,

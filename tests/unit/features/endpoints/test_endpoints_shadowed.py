@@ -31,12 +31,12 @@ async def host_with(*published, owner="", subnets=("10.1.0.0/24",)):
 
 async def test_a_socket_that_came_later_is_told_of_until_one_of_both_has_gone():
     host, found = await host_with("8080:80")
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 33), Listener(TCP, (4,), None, 8081, 0)]
-    said = text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel))
+    said = text_of(await shadowed_sockets_alarm(host))
     assert "on this host: 8080/tcp on every address (uid 33), published by endpoint web; " in said
     await detach(host.features.endpoints.ctx, found.id)
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ async def test_a_socket_that_came_later_is_told_of_until_one_of_both_has_gone():
 async def test_what_a_socket_still_gets_is_not_said_to_be_lost(published, socket, told):
     host, _ = await host_with(published)
     host.kernel.sockets = [socket]
-    said = text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel))
+    said = text_of(await shadowed_sockets_alarm(host))
     assert told in said
     assert bool(told) == bool(said)
 
@@ -70,20 +70,20 @@ async def test_what_a_socket_still_gets_is_not_said_to_be_lost(published, socket
 async def test_the_one_address_that_cannot_be_published_stays_the_hosts():
     host, _ = await host_with("8080:80", subnets=("10.1.0.0/24", "fd00:1::/64"))
     host.kernel.sockets = [Listener(TCP, (6,), V6, 8080, 0)]
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
 async def test_a_runtime_may_hold_its_containers_ports():
     host, _ = await host_with("8080:80", owner="cni/blue/c1/eth0")
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 0)]
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
 async def test_sockets_are_not_read_where_nothing_is_published():
     host, found = await host_with()
     host.attachments[b"?" * 16] = replace(found.attachment, netns_cookie=8, host_if="mh1")
     host.kernel.listeners = None
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
 async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_four_at_most():
@@ -93,17 +93,13 @@ async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_fou
     named = (
         f"{port}/tcp on every address (uid 0) over IPv6, published by endpoint web" for port in range(80, 84)
     )
-    assert f": {', '.join(named)} and 1 more;" in text_of(
-        await shadowed_sockets_alarm(host, host.reconciler, host.kernel)
-    )
+    assert f": {', '.join(named)} and 1 more;" in text_of(await shadowed_sockets_alarm(host))
 
 
 async def test_a_socket_of_both_families_loses_the_one_that_is_published():
     host, _ = await host_with("[::]:8080:80", subnets=("10.1.0.0/24", "fd00:1::/64"))
     host.kernel.sockets = [Listener(TCP, (4, 6), None, 8080, 0)]
-    assert "(uid 0) over IPv6, published by" in text_of(
-        await shadowed_sockets_alarm(host, host.reconciler, host.kernel)
-    )
+    assert "(uid 0) over IPv6, published by" in text_of(await shadowed_sockets_alarm(host))
 
 
 @pytest.mark.parametrize("view", ["endpoints", "attachments", "networks"])
@@ -112,7 +108,7 @@ async def test_what_ends_while_the_sockets_are_read_hides_none(view):
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 0)]
     id_ = found.network.id if view == "networks" else found.id
     before(host.reconciler, "in_kernel_thread", lambda: getattr(host, view).pop(id_))
-    assert text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)) == ""
+    assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
 async def test_each_endpoint_before_a_socket_is_named_whatever_others_are_passed_over():
@@ -123,7 +119,7 @@ async def test_each_endpoint_before_a_socket_is_named_whatever_others_are_passed
         if name == "ended":
             del host.endpoints[found.id]
     host.kernel.sockets = [Listener(TCP, (4,), None, 80, 0)]
-    assert re.findall(
-        r"published by endpoint (\w+)",
-        text_of(await shadowed_sockets_alarm(host, host.reconciler, host.kernel)),
-    ) == ["a", "b"]
+    assert re.findall(r"published by endpoint (\w+)", text_of(await shadowed_sockets_alarm(host))) == [
+        "a",
+        "b",
+    ]

@@ -177,5 +177,5 @@ async def test_a_peers_query_does_not_prolong_a_running_mtu_measurement(autojump
     host.node.measuring = lambda _peer: trio.current_time() < ends_at[-1]
     host.node.known_path_mtu = lambda peer: 1384 if host.node.measuring(peer) else 1400
     await trio.sleep(0.5)
-    assert await mtuwatch.narrowest(host.node, host.gossip, host.clock, other.me) == 1400
+    assert await mtuwatch.narrowest(host, other.me) == 1400
     assert len(ends_at) == 1

@@ -37,13 +37,7 @@ async def present(host, token, newcomer=A, public=None):
     """Return the answer to a newcomer with this token, or None."""
     trust = Trust(newcomer * 2, host.cluster_id, lambda: [OPERATORS_KEY])
     asking, at = RingKeys(newcomer, trust, Keyring((token,)), os.urandom, 0.0), Address("192.0.2.9", 7947)
-    await invitations.admit(
-        host.writer,
-        host.node,
-        host.gossip,
-        host.clock,
-        JoinAsked(asking.ask_to_join(token, public or newcomer * 2, 0.0), at),
-    )
+    await invitations.admit(host, JoinAsked(asking.ask_to_join(token, public or newcomer * 2, 0.0), at))
     answers = [asking.answered(datagram, 0.0) for datagram, to in host.node.take_datagrams() if to == at]
     if not answers:
         return None
@@ -120,7 +114,7 @@ async def test_a_token_of_an_earlier_version_works_unless_it_is_older_than_the_r
     await ringkeys.change(host, host.features.hosts.ring_file)
     token, version = RingKey(7, b"i" * 32), Version(0, host.clock.wall_ms() + made_ms, host.me)
     host.take(Item(Kind.INVITATION, token_key(token), version, Invitation(token.id, token.secret, True)))
-    await invitations.bind_old_tokens(host.writer, host.node)
+    await invitations.bind_old_tokens(host)
     assert await present(host, token) is answer
     await ringkeys.change(host, host.features.hosts.ring_file)
     assert await present(host, token) is Answer.OUTDATED

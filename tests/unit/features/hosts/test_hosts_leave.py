@@ -128,7 +128,7 @@ async def test_a_forgotten_hosts_blocks_go_to_the_nearest_ancestor_whoever_asks(
     lost = free_at(two, network)
     fail(world, 1)
     before = free_at(one, network)
-    member, blocks = await forget(three, three.writer, three.clock, ForgetRequest("host2", fenced=True))
+    member, blocks = await forget(three, ForgetRequest("host2", fenced=True))
     assert member.id == two.me
     assert [(each.network, each.to) for each in blocks] == [("blue", "host1")]
     await take_over(three)
@@ -138,7 +138,7 @@ async def test_a_forgotten_hosts_blocks_go_to_the_nearest_ancestor_whoever_asks(
     assert free_at(one, network) == before + lost
     assert three.grants.owned(network, two.me) == []
     assert three.grants.quarantined(network) == []
-    assert (await forget(one, one.writer, one.clock, ForgetRequest(two.me.hex())))[
+    assert (await forget(one, ForgetRequest(two.me.hex())))[
         0
     ].id == two.me  # a second time, by id, is no error
 
@@ -150,13 +150,13 @@ async def test_a_forgotten_host_that_returned_and_failed_again_can_be_forgotten_
     one, two = world.hosts
     total = free_at(one, network) + free_at(two, network)
     fail(world, 1)
-    await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+    await forget(one, ForgetRequest("host2", fenced=True))
     left = one.members[two.me].item(Rank.LEFT)
     later = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
     one.take(Item(Kind.MEMBER, two.me, later, left.body))
-    await forget(one, one.writer, one.clock, ForgetRequest("host2"))
+    await forget(one, ForgetRequest("host2"))
     assert one.members[two.me].state == "failed", "only --fenced says that the host is off"
-    await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+    await forget(one, ForgetRequest("host2", fenced=True))
     assert one.members[two.me].state == "left"
     await take_over(one)
     assert free_at(one, network) == total
@@ -170,13 +170,13 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     record = Item(Kind.FORGOTTEN, two.me, Version(0, 1, b"t" * 16), Forgotten("host2", "thief"))
     one.take(record)
     await take_over(one)
-    await hand_back(one, one.writer, one.node, one.alarms)
+    await hand_back(one)
     assert free_at(one, network) == sum(before)
     assert len(one.grants.provisional) == 1
     one.node._warden._withdraw(record, one.clock.now())
     one.gossip.pump()
     for _ in range(2):
-        await hand_back(one, one.writer, one.node, one.alarms)
+        await hand_back(one)
     assert (free_at(one, network), free_at(two, network)) == before
     assert ([*one.store.all(Kind.TAKEOVER)], one.grants.provisional) == ([], set())
 
@@ -190,9 +190,9 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     )  # to host1, which gave it: so host2 is the next in line for that part
     fail(world, 1, Rank.LEFT)
     fail(world, 0)
-    _, blocks = await forget(three, three.writer, three.clock, ForgetRequest("host1", fenced=True))
+    _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
     assert ("host2", "left") in {(each.to, each.away) for each in blocks}
-    _, blocks = await forget(three, three.writer, three.clock, ForgetRequest("host2", fenced=True))
+    _, blocks = await forget(three, ForgetRequest("host2", fenced=True))
     assert {(each.to, each.away) for each in blocks} == {("host3", "")}
     await take_over(three)
     assert free_at(three, network) == 256
@@ -206,7 +206,7 @@ async def test_its_endpoints_are_void_and_what_it_still_says_of_them_is_too():
     assert made in {item.id for item in one.store.live(Kind.ENDPOINT)}
     late = two.store.get(Kind.ENDPOINT, made)
     fail(world, 1)
-    await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+    await forget(one, ForgetRequest("host2", fenced=True))
     assert [*one.store.live(Kind.ENDPOINT)] == []
     assert one.store.merge(msgspec.structs.replace(late, version=late.version._replace(counter=99))) == []
 
@@ -215,9 +215,7 @@ async def test_a_forgotten_host_counts_as_one_that_left_on_all_hosts():
     """Whoever is failed is waited for: it is probed, and stands among the members."""
     world = World(3)
     gone = fail(world, 1)
-    await forget(
-        world.hosts[0], world.hosts[0].writer, world.hosts[0].clock, ForgetRequest("host2", fenced=True)
-    )
+    await forget(world.hosts[0], ForgetRequest("host2", fenced=True))
     for host in (world.hosts[0], world.hosts[2]):
         assert host.store.get(Kind.MEMBER, gone.me).version.counter == Rank.LEFT
 
@@ -227,25 +225,25 @@ async def test_what_is_refused_names_the_reason_and_changes_nothing():
     await blue(world)
     one, *_ = world.hosts
     with pytest.raises(NotFound, match="nobody"):
-        await forget(one, one.writer, one.clock, ForgetRequest("nobody", fenced=True))
+        await forget(one, ForgetRequest("nobody", fenced=True))
     with pytest.raises(Conflict, match="itself"):
-        await forget(one, one.writer, one.clock, ForgetRequest("host1", fenced=True))
+        await forget(one, ForgetRequest("host1", fenced=True))
     with pytest.raises(Conflict, match="host2 is alive"):
-        await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+        await forget(one, ForgetRequest("host2", fenced=True))
     one.members[world.hosts[1].me].suspicion = Suspicion(1, 0.0, 1)
     with pytest.raises(Conflict, match="host2 is suspect"):
-        await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+        await forget(one, ForgetRequest("host2", fenced=True))
     fail(world, 1)
     with pytest.raises(BadRequest) as caught:
-        await forget(one, one.writer, one.clock, ForgetRequest("host2"))
+        await forget(one, ForgetRequest("host2"))
     assert "--fenced" in caught.value.hint
     twin = MemberFacts("host3", bytes((192, 0, 2, 9)), 7947, b"t" * 16)
     one.knows(b"t" * 16, Rank.FAILED, twin)
     with pytest.raises(Conflict, match=rf"host3 matches 2 hosts: .*{'74' * 16} \(failed\)") as caught:
-        await forget(one, one.writer, one.clock, ForgetRequest("host3", fenced=True))
+        await forget(one, ForgetRequest("host3", fenced=True))
     assert caught.value.hint.endswith(f": meshctl forget {'74' * 16} --fenced")
     with pytest.raises(NotFound):
-        await forget(one, one.writer, one.clock, ForgetRequest(world.hosts[1].me.hex()[:3], fenced=True))
+        await forget(one, ForgetRequest(world.hosts[1].me.hex()[:3], fenced=True))
     assert one.forgotten == {}
 
 
@@ -255,12 +253,12 @@ async def test_a_host_that_was_set_up_anew_is_forgotten_by_the_name_that_the_one
     one, two = world.hosts
     if before == "forgotten":
         fail(world, 1)
-        await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+        await forget(one, ForgetRequest("host2", fenced=True))
     else:
         one.knows(two.me, Rank.LEFT, two.members[two.me].facts)
     anew = MemberFacts("host2", two.members[two.me].facts.address, 7947, b"n" * 16)
     one.knows(b"n" * 16, Rank.FAILED, anew)
-    member, _ = await forget(one, one.writer, one.clock, ForgetRequest("host2", fenced=True))
+    member, _ = await forget(one, ForgetRequest("host2", fenced=True))
     assert member.id == b"n" * 16
 
 
@@ -269,7 +267,7 @@ async def test_the_beginning_of_an_id_as_members_shows_it_names_a_host():
     await blue(world)
     one, two = world.hosts
     fail(world, 1)
-    await forget(one, one.writer, one.clock, ForgetRequest(two.me.hex()[:8], fenced=True))
+    await forget(one, ForgetRequest(two.me.hex()[:8], fenced=True))
     assert [*one.forgotten] == [two.me]
 
 
@@ -329,11 +327,11 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     assert one.grants.successors(network) == ()
     await grant_or_refuse(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
     await name_successors(
-        two, two.writer, two.alarms, two.features.networks.grant_requests
+        two, two.features.networks.grant_requests
     )  # which does not own the network's first address
     assert one.grants.successors(network) == ()
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert {*one.grants.successors(network)} == {two.me, three.me}
     (grant,) = (
         await grant_or_refuse(
@@ -343,7 +341,7 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     assert two.grants.held(grant.id)
     left = free_at(one, network)
     fail(world, 0)
-    _, blocks = await forget(three, three.writer, three.clock, ForgetRequest("host1", fenced=True))
+    _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
     successor = world.named(one.grants.successors(network)[0])
     assert {each.to for each in blocks} == {successor.name}
     assert blocks[0].block.startswith("10.1.0.0 to "), (
@@ -367,7 +365,7 @@ async def test_who_does_not_say_that_it_knows_what_was_given_is_no_successor():
     deaf = world.named(first[0])
     world.cut_off.add(deaf.me)
     one.alive = lambda: sorted(host.me for host in world.hosts)  # it has not been noticed yet
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert deaf.me not in one.grants.successors(network)
     assert len(one.grants.successors(network)) == 2
 
@@ -384,10 +382,10 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
         return await ask_successors(asked, within_s)
 
     one.asks.held_by = meanwhile
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
     one.asks.held_by = ask_successors
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert len(one.grants.successors(network)) == 2
 
 
@@ -395,7 +393,7 @@ async def test_a_host_that_must_not_allocate_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     one.alarms.suspend_allocation("state lost")
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
@@ -496,9 +494,9 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
         handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
     else:
         fail(world, 0)
-        await forget(two, two.writer, two.clock, ForgetRequest("host1", fenced=True))
+        await forget(two, ForgetRequest("host1", fenced=True))
         await take_over(two)
-        _, handed = await forget(two, two.writer, two.clock, ForgetRequest("host1"))
+        _, handed = await forget(two, ForgetRequest("host1"))
     assert sorted(each.network for each in handed) == ["blue", "red"]
     assert free_at(two, pseudo_network_id(network)) > 0 == free_at(two, pseudo_network_id(own))
 
@@ -530,11 +528,11 @@ async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
     one, _, three = (world := World(3)).hosts
     await blue(world)
     fail(world, 1)
-    _, due = await forget(three, three.writer, three.clock, ForgetRequest("host2", fenced=True))
+    _, due = await forget(three, ForgetRequest("host2", fenced=True))
     one.disk.batches.clear()
     for _ in range(2):
         await take_over(one)
-    assert (await forget(one, one.writer, one.clock, ForgetRequest("host2")))[1] == due
+    assert (await forget(one, ForgetRequest("host2")))[1] == due
     assert len(one.disk.batches) == 1
 
 
@@ -543,9 +541,7 @@ async def test_a_failed_successor_is_said_to_be_away():
     await blue(world)
     for number in (0, 1):
         fail(world, number)
-    _, (block,) = await forget(
-        world.hosts[2], world.hosts[2].writer, world.hosts[2].clock, ForgetRequest("host2", fenced=True)
-    )
+    _, (block,) = await forget(world.hosts[2], ForgetRequest("host2", fenced=True))
     assert (block.to, block.away) == ("host1", "failed")
 
 
@@ -573,7 +569,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
 
     one.asks.held_by = held_by
     before(one.writer, "commit", lambda: steps.append(one.grants.successors(network)))
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert steps == [known[:2], known[2:], (two.me,)]
     assert two.grants.successors(network) == (two.me,)
 
@@ -582,7 +578,7 @@ async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     before(one.asks, "held_by", lambda: one.alarms.suspend_allocation("state lost"))
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
@@ -609,7 +605,7 @@ async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
     await blue(world)
     fail(world, 1)
     del three.members[one.me], three.hosts[one.me]
-    _, (block,) = await forget(three, three.writer, three.clock, ForgetRequest("host2", fenced=True))
+    _, (block,) = await forget(three, ForgetRequest("host2", fenced=True))
     assert (block.to, block.away) == (one.me.hex()[:8], "")
 
 
@@ -646,7 +642,7 @@ async def test_a_successor_takes_over_from_all_forgotten_hosts():
     for number in (1, 2):
         fail(world, number)
     for id_ in reversed(ids):
-        await forget(one, one.writer, one.clock, ForgetRequest(id_.hex(), fenced=True))
+        await forget(one, ForgetRequest(id_.hex(), fenced=True))
     await take_over(one)
     assert free_at(one, network) == 256
 
@@ -656,7 +652,7 @@ async def test_successors_are_named_for_each_network():
     world.cut_off.add(two.me)
     made = [(await create_network(one, NetworkRequest(name))).id for name in ("blue", "red")]
     world.heal()
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert [*map(one.grants.successors, made)] == [(two.me,)] * 2
 
 
@@ -672,7 +668,7 @@ async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything()
     world, network = await made_alone(3)
     one, two, three = world.hosts
     one.members[two.me].suspicion = Suspicion(1, 0.0, 1)
-    await name_successors(one, one.writer, one.alarms, one.features.networks.grant_requests)
+    await name_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == (three.me,)
     one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
     assert {each.to for each in (await transfer(one, one.features.networks.grant_requests)).handed_on} == {

@@ -14,7 +14,7 @@ async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
     first.node.paths.update({second.me: Path(second.me, 1400, 1500)})
-    told = await paths.own_measurements(first, first.node, first.features.monitor.prober, None)
+    told = await paths.own_measurements(first, first.features.monitor.prober, None)
     assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
 
 

@@ -39,7 +39,7 @@ async def test_it_gives_up_the_one_before_and_nobody_else_does():
     world, old, new = reinstalled()
     for host in world.hosts[:2]:
         await forget_former_identities(host)
-        assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == "", "it is being settled"
+        assert text_of(replaced_hosts_alarm(host)) == "", "it is being settled"
         assert not host.forgotten
     await forget_former_identities(new)
     for host in (*world.hosts[:2], new):
@@ -60,23 +60,21 @@ async def test_where_it_may_be_another_machine_an_operator_is_asked_with_the_com
         assert not host.forgotten
         called = "host3" if "name" in differs else old.me.hex()[:8]
         place = f"{differs.get('name', 'host3')} at 192.0.2.3 has replaced {called}, "
-        assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)).startswith(place)
-        assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)).endswith(
-            f": meshctl forget {called} --fenced"
-        )
+        assert text_of(replaced_hosts_alarm(host)).startswith(place)
+        assert text_of(replaced_hosts_alarm(host)).endswith(f": meshctl forget {called} --fenced")
 
 
 def test_nobody_is_asked_to_forget_a_host_that_may_run():
     world, old, new = reinstalled(name="host9")
     host = world.hosts[0]
     host.members[old.me].last_seen = host.clock.now() - 1
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == "", "it was just heard"
+    assert text_of(replaced_hosts_alarm(host)) == "", "it was just heard"
     host.members[old.me].last_seen = host.clock.now() - HEARD_S - 1
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock))
+    assert text_of(replaced_hosts_alarm(host))
     host.alarms.report(SHARED("two hosts have one address"))
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == ""
+    assert text_of(replaced_hosts_alarm(host)) == ""
     world.down |= {each.me for each in world.hosts[:2]}
-    assert text_of(replaced_hosts_alarm(new, new.alarms, new.clock)) == "", "who is alone cannot tell"
+    assert text_of(replaced_hosts_alarm(new)) == "", "who is alone cannot tell"
 
 
 @pytest.mark.parametrize("differs", [{"rank": Rank.ALIVE}, {"rank": Rank.LEFT}, {"number": 7}])
@@ -85,7 +83,7 @@ async def test_a_host_that_lives_has_left_or_was_elsewhere_has_no_successor(diff
     for host in (world.hosts[0], new):
         await forget_former_identities(host)
         assert not host.forgotten
-        assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == ""
+        assert text_of(replaced_hosts_alarm(host)) == ""
 
 
 @pytest.mark.parametrize("named", [names.veth, names.peer, names.container_device])
@@ -117,9 +115,9 @@ def test_two_living_hosts_are_enough_to_tell_and_a_failed_one_replaces_nobody():
     world, _, new = reinstalled(name="host9")
     host = world.hosts[0]
     world.down.add(world.hosts[1].me)
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock))
+    assert text_of(replaced_hosts_alarm(host))
     host.knows(new.me, Rank.FAILED, host.members[new.me].facts)
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == ""
+    assert text_of(replaced_hosts_alarm(host)) == ""
 
 
 async def test_of_several_hosts_before_each_is_given_up_or_named():
@@ -128,7 +126,7 @@ async def test_of_several_hosts_before_each_is_given_up_or_named():
         id_ = letter * 16
         new.knows(id_, Rank.FAILED, new.members[old.me].facts)
         new.hosts[id_] = msgspec.structs.replace(new.hosts[old.me], hardware=nic)
-    assert re.findall(r"forget (\w+)", text_of(replaced_hosts_alarm(new, new.alarms, new.clock))) == [
+    assert re.findall(r"forget (\w+)", text_of(replaced_hosts_alarm(new))) == [
         "61616161",
         "63636363",
     ]
@@ -140,6 +138,6 @@ def test_a_suspect_host_replaces_one_and_a_host_at_another_port_does_not():
     world, _, new = reinstalled(name="host9")
     host, member = world.hosts[0], world.hosts[0].members[new.me]
     member.suspicion = Suspicion(1, 0.0, 1)
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock))
+    assert text_of(replaced_hosts_alarm(host))
     host.members[new.me] = Member(new.me, member.version, msgspec.structs.replace(member.facts, port=7000))
-    assert text_of(replaced_hosts_alarm(host, host.alarms, host.clock)) == ""
+    assert text_of(replaced_hosts_alarm(host)) == ""

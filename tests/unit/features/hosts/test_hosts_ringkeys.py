@@ -127,7 +127,7 @@ def test_keys_are_listed_with_the_living_hosts_that_send_with_them():
         Keyring((RING.primary, NEW)),
         {late.me: 7, dead.me: 7}.get,
     )
-    assert ringkeys.list_keys(host, host.node) == [
+    assert ringkeys.list_keys(host) == [
         ListedKey("3f2a", "primary", 1),
         ListedKey("0007", "retired", 1),
     ]

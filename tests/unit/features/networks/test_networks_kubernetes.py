@@ -22,7 +22,7 @@ POD = AttachRequest("pods", Netns(1, BOOT))
 async def housekeeping(*hosts):
     for host in hosts:
         await hostaccess.keep_all(host.features.endpoints.ctx)
-        await finish_removals(host, host.writer, host.node)
+        await finish_removals(host)
 
 
 async def cluster_of(count):
@@ -69,7 +69,7 @@ async def test_a_node_keeps_its_endpoint_through_a_reboot_and_its_pods_do_not():
     before = dict(one.endpoints)
     await attach(two, POD)
     two.boot_id = "the next boot"
-    await hostaccess.resume_after_boot(two, two.writer)
+    await hostaccess.resume_after_boot(two)
     await release_other_boots(two, two.features.addresses.former_addresses)
     await housekeeping(one, two)
     assert one.endpoints == before
@@ -82,7 +82,7 @@ async def test_only_pods_keep_the_network_from_being_removed():
         await remove_network(one, "pods")
     await detach(two.features.endpoints.ctx, pod.id)
     network = await remove_network(one, "pods")
-    assert not await keep_if_in_use(two, two.writer, two.node, network)
+    assert not await keep_if_in_use(two, network)
     await housekeeping(one, two)
     assert (one.endpoints, one.networks, two.attachments) == ({}, {}, {})
 
@@ -94,7 +94,7 @@ async def test_a_pod_that_the_remover_missed_keeps_the_network_until_it_ends():
     await remove_network(one, "pods")
     one.world.heal()
     await hostaccess.follow(two.features.endpoints.ctx, network.id)
-    assert await keep_if_in_use(two, two.writer, two.node, network)
+    assert await keep_if_in_use(two, network)
     await housekeeping(one, two)
     assert endpoint_names(one) == [pod.endpoint.name, "host2"]
     await detach(two.features.endpoints.ctx, pod.id)

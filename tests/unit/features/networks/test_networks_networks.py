@@ -35,8 +35,8 @@ def ask(network="blue", cookie=7):
 async def both_sides(world, before):
     """Run the background tasks that follow the removal of a network or of an endpoint."""
     for host in world.hosts:
-        await keep_if_in_use(host, host.writer, host.node, before)
-        await on_endpoint_gone(host, host.writer, host.node, before.id)
+        await keep_if_in_use(host, before)
+        await on_endpoint_gone(host, before.id)
 
 
 async def test_an_overlay_comes_with_the_grants_of_its_whole_space_in_one_commit():
@@ -212,7 +212,7 @@ async def test_a_network_that_is_being_removed_stays_until_its_last_endpoint_goe
     kept = one.store.get(Kind.NETWORK, item.id)
     await detach(two.features.endpoints.ctx, found[0].id)
     await both_sides(world, item)
-    await finish_removals(one, one.writer, one.node)
+    await finish_removals(one)
     assert [host.store.get(Kind.NETWORK, item.id) for host in world.hosts] == [kept] * 2
     assert not kept.dead
     await detach(two.features.endpoints.ctx, found[1].id)
@@ -233,7 +233,7 @@ async def test_hosts_that_keep_a_network_at_once_write_one_record():
     written = []
     for host in (two, three):
         host.take(tombstone)
-        await keep_if_in_use(host, host.writer, host.node, item)
+        await keep_if_in_use(host, item)
         written.append(host.store.get(Kind.NETWORK, item.id))
     assert unsigned(written[0]) == unsigned(written[1])
     assert written[0].body.removing
@@ -262,7 +262,7 @@ async def test_a_removal_that_a_restart_interrupted_is_finished():
         two.features.endpoints.ctx, found.id
     )  # no background task acts on it, as if the daemon was killed
     assert two.networks
-    await finish_removals(two, two.writer, two.node)
+    await finish_removals(two)
     assert not two.networks
     assert not one.networks
 
@@ -303,14 +303,14 @@ async def test_networks_in_each_others_way_are_an_alarm_until_one_is_gone():
         two, NetworkRequest("blue", subnets=("10.1.0.0/24",))
     )  # it does not know one's bridge networks
     for host, said in ((one, True), (two, False)):
-        ConflictWatch(host, host.alarms).check()
+        ConflictWatch(host).check()
         assert (
             "conflicting networks that cannot be used on the same host: blue and loc (10.1.0.0/25); "
             in str(dict(host.alarms))
         ) == said
     await remove_network(one, "loc")
     assert mine.id not in one.networks
-    ConflictWatch(one, one.alarms).check()
+    ConflictWatch(one).check()
     assert not one.alarms
 
 
@@ -321,17 +321,17 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
     for host, name in ((one, "red"), (two, "blue")):
         host.kernel.lan = SimpleNamespace(supports=lambda kind: True)
         await create_network(host, NetworkRequest(name, "macvlan", ("192.0.2.0/24",)))
-        ConflictWatch(host, host.alarms).check()
+        ConflictWatch(host).check()
         assert not host.alarms
     world.heal()
     for host in world.hosts:
-        ConflictWatch(host, host.alarms).check()
+        ConflictWatch(host).check()
         (said,) = host.alarms.values()
         assert said.startswith("networks that allocate the same addresses: ")
         assert "red" in said
         assert "blue" in said
     await remove_network(one, "red")
-    ConflictWatch(one, one.alarms).check()
+    ConflictWatch(one).check()
     assert not one.alarms
 
 
@@ -342,12 +342,9 @@ async def test_two_networks_of_one_vni_are_both_named_where_a_host_is_to_be_on_b
     two.networks[red] = msgspec.structs.replace(network, name="red")
     two.kernel.vxlans = [ForeignVxlan("vx0", 77, 4789, 4, external=False)]
     refused = KernelError("device mv", errno=errno.EEXIST)
-    assert (
-        "by device vx0 of this host"
-        in (await explain(two, two.settings, two.reconciler, two.kernel, network, refused)).what
-    )
+    assert "by device vx0 of this host" in (await explain(two, network, refused)).what
     two.endpoints[b"e" * 16] = Endpoint(red, two.me, "web", 2, (), bytes(6), "eth0")
-    error = await explain(two, two.settings, two.reconciler, two.kernel, network, refused)
+    error = await explain(two, network, refused)
     assert "vni 77 is used by both network blue and network red, which is already on this host" in error.what
 
 
@@ -366,7 +363,7 @@ async def test_what_stands_in_a_vxlan_devices_way_is_named(number, vxlans, line)
     network = networks.facts(await create_network(host, NetworkRequest("blue", vni=77)))
     host.kernel.vxlans = vxlans
     error = KernelError("device mv", errno=number, words="the kernel's words")
-    assert line in (await explain(host, host.settings, host.reconciler, host.kernel, network, error)).what
+    assert line in (await explain(host, network, error)).what
 
 
 def record(hex_id, name, driver="overlay"):
@@ -407,7 +404,7 @@ def test_a_host_that_lost_its_state_takes_no_endpoints():
     (host,) = World().hosts
     host.alarms.suspend_allocation("state lost")
     with pytest.raises(Unavailable, match="no address can be allocated: state lost"):
-        networks.check_takes_endpoints(host, host.alarms, record("01", "red").body)
+        networks.check_takes_endpoints(host, record("01", "red").body)
 
 
 def test_a_host_relies_on_itself_though_it_is_suspected():

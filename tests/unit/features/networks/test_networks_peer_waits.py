@@ -22,7 +22,7 @@ async def cluster(hosts, subnet="10.1.0.0/24"):
 
 
 async def forget(by, name):
-    await leave.forget(by, by.writer, by.clock, leave.ForgetRequest(name, fenced=True))
+    await leave.forget(by, leave.ForgetRequest(name, fenced=True))
 
 
 async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_the_host_to_wait_for():
@@ -33,7 +33,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=cookie))
     await forget(heir, "host3")
     await leave.take_over(heir)
-    assert leave.awaited_members(heir, heir.node) == ["host2"]
+    assert leave.awaited_members(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
         Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
@@ -44,7 +44,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await forget(heir, "host2")
     await leave.take_over(heir)
     await attach(heir, ask(cookie=3))
-    assert (leave.awaited_members(heir, heir.node), heir.alarms.active(), heir.grants.provisional) == (
+    assert (leave.awaited_members(heir), heir.alarms.active(), heir.grants.provisional) == (
         [],
         [],
         set(),

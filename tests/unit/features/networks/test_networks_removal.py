@@ -57,16 +57,16 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
     await one.writer.commit([before])
     put_endpoint(three, three)
     put_endpoint(one, three)
-    assert not await keep_if_in_use(three, three.writer, three.node, before), "it was not removed"
-    assert not await keep_if_in_use(three, three.writer, three.node, replace(before, id=b"?" * 16))
+    assert not await keep_if_in_use(three, before), "it was not removed"
+    assert not await keep_if_in_use(three, replace(before, id=b"?" * 16))
     await remove_network(two, "blue")
-    assert not await keep_if_in_use(three, three.writer, three.node, three.store.get(Kind.NETWORK, NET))
-    assert [await keep_if_in_use(host, host.writer, host.node, before) for host in (one, three)] == [
+    assert not await keep_if_in_use(three, three.store.get(Kind.NETWORK, NET))
+    assert [await keep_if_in_use(host, before) for host in (one, three)] == [
         False,
         True,
     ]
     three.endpoints.pop(b"e" * 16)
-    await on_endpoint_gone(three, three.writer, three.node, NET)
+    await on_endpoint_gone(three, NET)
     assert [(item.version, item.dead) for (item,) in two.disk.batches + three.disk.batches] == [
         (Version(0, 1 << 32, two.me), True),
         (Version(0, (2 << 32) + 5, one.me), False),
@@ -81,7 +81,7 @@ async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_t
     put_endpoint(one, one)
     await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
     await remove_network(two, "blue")
-    await keep_if_in_use(one, one.writer, one.node, before)
+    await keep_if_in_use(one, before)
     kept = two.store.get(Kind.NETWORK, NET)
     assert (kept.body.subnets, kept.version) == ((V4, V6), Version(0, 2 << 32, one.me))
 
@@ -89,5 +89,5 @@ async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_t
 async def test_all_removals_are_finished_also_of_a_network_of_this_host_alone():
     (one,) = blue(1, removing=True)
     one.take(replace(by_id(one, NET), kind=Kind.LOCAL_NETWORK, id=b"l" * 16))
-    await finish_removals(one, one.writer, one.node)
+    await finish_removals(one)
     assert not one.networks

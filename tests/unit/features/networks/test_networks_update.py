@@ -343,7 +343,7 @@ async def test_hosts_that_keep_a_removed_network_agree_on_it_though_one_had_not_
     for host in world.hosts:
         host.take(gone)
     for host, was in zip((one, two), before, strict=True):
-        await keep_if_in_use(host, host.writer, host.node, was)
+        await keep_if_in_use(host, was)
     world.heal()
     first, *others = (host.store.get(network.kind, network.id) for host in world.hosts)
     assert (first.body.removing, first.body.labels) == (True, {"a": "b"})
@@ -418,7 +418,7 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     network = await made(world, "10.1.0.0/24")
     await attach(one, ask())
     await one.writer.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
-    await keep_if_in_use(one, one.writer, one.node, network)
+    await keep_if_in_use(one, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
         await update_network(one, "blue", NetworkUpdate(labels={"a": "b"}))
 

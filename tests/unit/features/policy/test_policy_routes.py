@@ -28,7 +28,7 @@ def admit(cluster, new):
 
 
 def update_alarms(cluster):
-    enforceable.update_alarms(cluster, cluster.alarms, cluster.features.policy.policies)
+    enforceable.update_alarms(cluster, cluster.features.policy.policies)
     return {code: text for code, text in cluster.alarms.items() if code.startswith("policy")}
 
 

@@ -307,7 +307,7 @@ async def test_a_twin_that_gets_an_endpoint_during_the_merge_is_restored_whole(a
     await run(two, HIGH.hex())
     await remove_network(one, HIGH.hex(), into=LOW)
     world.heal()
-    assert await keep_if_in_use(two, two.writer, two.node, before)
+    assert await keep_if_in_use(two, before)
     await settle(world)
     assert (one.networks[HIGH].removing, contents(one, HIGH)) == (False, APPLIED)
 
@@ -356,7 +356,7 @@ async def test_a_network_that_is_being_removed_leaves_the_name_to_its_replacemen
     await remove_network(two, "shop")
     await create_network(two, NetworkRequest("shop"), network_id=HIGH)
     world.heal()
-    await keep_if_in_use(one, one.writer, one.node, old)
+    await keep_if_in_use(one, old)
     await settle(world)
     assert (len(one.networks), one.networks.named("shop")) == (2, HIGH)
     assert "it is being removed" in alarms(one)[0]

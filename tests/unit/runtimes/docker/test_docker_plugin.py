@@ -243,9 +243,7 @@ async def test_the_error_for_a_fixed_address_names_its_holder_at_each_stage_of_a
     assert "by a container that is starting" in await engine.refused("IpamDriver.RequestAddress", fixed)
     await engine.well("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
     (id_,) = cluster.endpoints
-    await amend.attachment(
-        cluster, cluster.writer, cluster.locks, id_, container=ContainerRef("docker", "c1", "dns")
-    )
+    await amend.attachment(cluster, id_, container=ContainerRef("docker", "c1", "dns"))
     error = await engine.refused("IpamDriver.RequestAddress", fixed)
     assert "10.1.0.2 of network blue is in use by endpoint dns on host1" in error
     assert "--ip-range" in error

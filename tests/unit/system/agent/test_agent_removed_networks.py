@@ -136,7 +136,7 @@ async def test_a_restored_network_regains_its_policy_services_and_address_blocks
     assert service.index not in one.usage.of(blue.id).holders
 
     world.heal()
-    assert await keep_if_in_use(two, two.writer, two.node, blue)
+    assert await keep_if_in_use(two, blue)
 
     assert contents(one, blue.id) == (1, 2, 1)
     assert one.features.services.service_table.named(blue.id, "web") == service

@@ -82,16 +82,16 @@ class CountedClaims(Counting, Claims):
 
 async def housekeeping(host, network):
     without_attachment(host)
-    await finish_removals(host, host.writer, host.node)
+    await finish_removals(host)
     await hostaccess.keep_all(host.features.endpoints.ctx)
     limits.neighbours_needed(host)
 
 
 async def attaching(host, network):
     limits.check_ports(host, network.id, "blue", "overlay")
-    with publish.reserved(host, host.locks, host.features.services.served, (), b"e" * 16):
+    with publish.reserved(host, host.features.services.served, (), b"e" * 16):
         pass
-    await on_endpoint_gone(host, host.writer, host.node, network.id)
+    await on_endpoint_gone(host, network.id)
 
 
 async def showing(host, network):

@@ -17,7 +17,7 @@ async def test_published_backends_on_several_networks_get_rules_or_are_reported(
         asked[namespace] = ways
         return error
 
-    routes = ReplyRoutes(host, host.alarms, services.service_table, install)
+    routes = ReplyRoutes(host, services.service_table, install)
     nursery.start_soon(routes.run)
     await made(host)
     for name, networks in (("single", 1), ("double", 2)):
